@@ -10,9 +10,8 @@
     tables            CSV and other delimited formats: separators, quotes, headers, columns
     env               `.env` files
     nested            TOML and YAML, whose nested names are joined into keys
-    documents         reads these three formats whole, and recognises their file names
-    recognition       format detection
-    escapes           detects whether backslashes in a tab-separated file are escapes
+    documents         reads these three formats whole
+    recognition       chooses the format, by the options, the file's name or its content
     compression       gzip and zstd
     encodings         transcoding to UTF-8
     content           the decompressed and decoded text of a file or pipe

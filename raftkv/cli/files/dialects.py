@@ -7,7 +7,9 @@
 * `scan`, the output of Scan: bytes outside printable ASCII are `\\xHH`, and backslashes are not escaped. The byte 0xFF
   is therefore indistinguishable from the four characters `\\xff`.
 
-`tsv` and `text` are lossless. The encode and decode functions work on lines without line endings.
+Nothing in a file tells `tsv` from `scan` or from a spreadsheet's tab-separated text, so without `--format` only the
+lines that have one reading are accepted. `tsv` and `text` are lossless. The encode and decode functions work on lines
+without line endings.
 """
 
 from __future__ import annotations
@@ -15,11 +17,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 
-from raftkv.cli.files.records import NO_NEWLINE, Record, Unreadable
+from raftkv.cli.files.records import Record, Unreadable, excerpt
 from raftkv.cli.lines import LineBuffer, LineTooLong
 from raftkv.cli.words import WordError, escape_exactly, show_word, unescape
 
 TEXT_HEADER = b"# raftkv text 1"
+UNDECLARED = "undeclared"
+"""The dialect of lines that were given no --format."""
 _ANY_HEADER = re.compile(rb"# raftkv text \d+[ \r\n]*\Z")
 _EXPIRING = re.compile(rb"([^\t]*\t[^\t]*)\texpires_unix_ms=([0-9]{1,18})")
 
@@ -64,6 +68,47 @@ def decode_scan(line: bytes) -> Pair:
     return _SCANNED.sub(_scanned, key), _SCANNED.sub(_scanned, value), None
 
 
+def decode_undeclared(line: bytes) -> Pair:
+    """Return the pair on a line that reads alike whichever program wrote it. Raises Unreadable."""
+    if line == b"\t":
+        raise Unreadable("the row is blank: --format csv skips it, --format tsv stores an empty key")
+    if b'"' in line and (quoted := next(filter(_QUOTED.fullmatch, line.split(b"\t")), None)):
+        advice = "--format tsv or --format scan keeps them, --format csv removes them"
+        raise Unreadable(f"the quotes in {excerpt(quoted)} are ambiguous: {advice}")
+    try:
+        key, value = _fields(line)
+    except Unreadable as error:
+        raise Unreadable(f"{error}; specify --format, such as --format csv for a table") from None
+    if b"\\" not in line:
+        return key, value, None
+    rest = _HIGH_BYTES.sub(lambda found: b"." if _is_utf8(unescape(found[0])) else found[0], line)
+    if b"\\" in rest and (_SCANNED.sub(_scanned, rest) != rest or _is_tsv(line)):
+        field = key if b"\\" in rest.partition(b"\t")[0] else value
+        raise Unreadable(
+            f"the backslashes in {excerpt(field)} are ambiguous: specify --format tsv for the output of Export, "
+            "--format scan for that of Scan, or --format csv if all are literal"
+        )
+    return decode_scan(line)
+
+
+_QUOTED = re.compile(rb'"(?:[^"]|"")*+"?')
+"""A spreadsheet's quoted field, or its beginning."""
+_HIGH_BYTES = re.compile(rb"(?:\\x[89a-f][0-9a-f])+")
+"""Export and Scan both write non-ASCII text so."""
+
+
+def _is_utf8(data: bytes) -> bool:
+    return data.decode(errors="ignore").encode() == data
+
+
+def _is_tsv(line: bytes) -> bool:
+    try:
+        decode_tsv(line)
+    except Unreadable:
+        return False
+    return True
+
+
 def _fields(line: bytes) -> list[bytes]:
     fields = line.split(b"\t")
     if len(fields) != 2:
@@ -105,28 +150,24 @@ def readable(data: bytes) -> bytes:
     return shown[:-1] + b"\\x20" if shown.endswith(b" ") else shown
 
 
-DECODERS: dict[str, Callable[[bytes], Pair]] = {"tsv": decode_tsv, "text": decode_text, "scan": decode_scan}
+DECODERS: dict[str, Callable[[bytes], Pair]] = {
+    "tsv": decode_tsv,
+    "text": decode_text,
+    "scan": decode_scan,
+    UNDECLARED: decode_undeclared,
+}
 
 
 class LineRecords:
     """Reads files that have one pair a line, in one of the dialects. Blank lines are skipped.
 
     So are those before `from_line`, however long they are. A carriage return at the end belongs to the line's end.
-    `check` gets each line that has a backslash or a quote, with its number, and may raise Unreadable.
 
-    RaftKV ends every line, so a last line without an end may be truncated. That is an error if the file `is_export`.
+    A last line without an end may be truncated, so it is refused unless the user `trusts_end`.
     """
 
-    def __init__(
-        self,
-        dialect: str,
-        from_line: int = 1,
-        check: Callable[[bytes, int], None] | None = None,
-        *,
-        is_export: bool = False,
-    ) -> None:
-        self._check = check
-        self._is_export = is_export
+    def __init__(self, dialect: str, from_line: int = 1, *, trusts_end: bool = False) -> None:
+        self._trusts_end = trusts_end
         self.line = 0
         self._decode = DECODERS[dialect]
         self._is_text = dialect == "text"
@@ -167,14 +208,10 @@ class LineRecords:
         if self._is_text and begins_text(line):
             _check_header(line)
             return None
-        remark = "" if line.endswith(b"\n") else NO_NEWLINE
-        if remark and self._is_export:
-            raise Unreadable("the export is truncated: this line has no newline; copy the file again, or add one")
-        fields = line.removesuffix(b"\n").removesuffix(b"\r")
-        if self._check is not None and (b"\\" in fields or b'"' in fields):
-            self._check(fields, self.line)
-        key, value, expires_ms = self._decode(fields)
-        return Record(key, value, self.line, self.line, len(line), self._lines.passed_bytes, expires_ms, remark)
+        key, value, expires_ms = self._decode(line.removesuffix(b"\n").removesuffix(b"\r"))
+        if not line.endswith(b"\n") and not self._trusts_end:
+            raise Unreadable("the file may be truncated: its last line has no newline; add one, or pass --trust-end")
+        return Record(key, value, self.line, self.line, len(line), self._lines.passed_bytes, expires_ms)
 
 
 def begins_text(line: bytes) -> bool:

@@ -56,13 +56,17 @@ class _File(NamedTuple):
 
 
 class Directory:
-    """Reads the files below a directory in key order, with the interface of `PairFile`."""
+    """Reads the files below a directory in key order, with the interface of `PairFile`.
+
+    `hidden` is `include` or `skip`. Without it, a hidden entry is refused, because it may hold secrets.
+    """
 
     has_distinct_keys = is_resumable = False
+    has_known_end = True
     line = 0
     database = None
 
-    def __init__(self, path: bytes) -> None:
+    def __init__(self, path: bytes, hidden: str | None = None) -> None:
         self.how = ""
         self.size_bytes = 0
         self.known: list[Record] = []
@@ -70,6 +74,8 @@ class Directory:
         self._files: deque[_File] = deque()
         self._read_bytes = 0
         self._skipped: set[str] = set()
+        self._hidden = hidden
+        self._hidden_paths: list[bytes] = []  # of the skipped entries, each with a final slash
 
     def position_of(self, record: Record) -> int:
         return record.end
@@ -102,6 +108,7 @@ class Directory:
                 self.known.append(files[-1].read(0))
             else:
                 self.size_bytes += status.st_size
+        self._check_links(files)
         self._files.extend(sorted(files))
         skipped = f"; skipped {' and '.join(sorted(self._skipped))}" if self._skipped else ""
         self.how = f"a directory of {count(len(files), 'file')}, with their paths as keys{skipped}"
@@ -118,6 +125,13 @@ class Directory:
             records.append(self._files.popleft().read(self._read_bytes))
             self._read_bytes = records[-1].end
         return iter(records) if records else None
+
+    def _check_links(self, files: list[_File]) -> None:
+        hidden, root = tuple(self._hidden_paths), self._root.rstrip(b"/") + b"/"
+        for file in files:
+            if file.path != root + file.key and (file.path + b"/").startswith(hidden):
+                problem = f"a symbolic link leads to the hidden {printable(file.path.removeprefix(root))}"
+                raise Unreadable(f"{printable(file.key)}: {problem}: replace it with a copy")
 
     def _target(self, link: _Entry) -> bytes:
         try:
@@ -143,14 +157,24 @@ class Directory:
         is_volume = any(child.name == b"..data" and child.is_symlink() for child in children)
         path, parents = directory.key + b"/" if directory.key else b"", (*directory.parents, directory.path)
         for child in children:
+            entry = _Entry(path + child.name, child.path, parents, is_linked)
             if child.name.startswith(UNFINISHED.encode()):
                 raise Unreadable(f"{printable(child.name)} is left from an export that didn't finish: export again")
             if child.name == GIT:
                 self._skipped.add(".git")
             elif is_volume and child.name.startswith(b".."):
                 self._skipped.add("Kubernetes' own ..* entries")
+            elif not child.name.startswith(b".") or self._hidden == "include":
+                yield entry
+            elif self._hidden == "skip":
+                self._skipped.add("hidden entries")
+                self._hidden_paths.append(child.path + b"/")
+            elif is_volume and child.is_symlink() and os.readlink(child.path) == b"..data/" + child.name:  # noqa: PTH115
+                yield entry
             else:
-                yield _Entry(path + child.name, child.path, parents, is_linked)
+                raise Unreadable(
+                    f"{printable(child.name)} is hidden, and may hold secrets: pass --hidden skip or --hidden include"
+                )
 
 
 def _open(path: bytes) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 from raftkv.cli.files.env import read_env
@@ -17,14 +16,16 @@ DOCUMENTS = {
     "yaml": "a YAML document, with nested names joined by / (yaml)",
 }
 _READERS = {"env": read_env, "toml": read_toml, "yaml": read_yaml}
-_EXTENSIONS = {b"env": "env", b"toml": "toml", b"yaml": "yaml", b"yml": "yaml"}
 
 
-def form_named(path: bytes) -> str | None:
-    """Return the format that a file's name suggests, if it is one of DOCUMENTS."""
-    name = re.sub(rb"\.(gz|zst)\Z", b"", path.rpartition(b"/")[2].lower())
-    _, dot, extension = name.rpartition(b".")
-    return _EXTENSIONS.get(extension if dot else b"") or ("env" if name.startswith(b".env.") else None)
+def is_document(form: str, text: bytes) -> bool:
+    """Return whether a text is valid in a format, and has pairs."""
+    document = DocumentRecords(form)
+    try:
+        document.feed(text)
+        return any(document.end())
+    except Unreadable:
+        return False
 
 
 class DocumentRecords:

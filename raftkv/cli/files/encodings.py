@@ -38,14 +38,13 @@ class Decoder:
     """Turns the parts of a text into UTF-8.
 
     `start` is its beginning, of at least four bytes if it has so many. `encoding` is the one that was given, if any,
-    and `default` the one of a text without a byte-order mark. `has_mark` says whether it has one.
+    and `default` the one of a text without a byte-order mark.
 
     Where all line ends are carriage returns, as old Macs write them, they become line feeds, and `line_end` is `\\r`.
     """
 
     def __init__(self, start: bytes, encoding: str | None, default: str = "utf-8") -> None:
         marked = next((name for mark, name in _MARKS if start.startswith(mark)), None)
-        self.has_mark = marked is not None
         self._name = RAW if encoding == RAW else marked or encoding or default
         if self._name == "utf-8" and _is_wide(start):
             raise Unreadable("the file looks like UTF-16 without a byte-order mark: specify --encoding utf-16-le")

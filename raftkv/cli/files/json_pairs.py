@@ -22,7 +22,7 @@ from typing import Any
 from msgspec.json import encode as encode_json
 
 from raftkv.cli.files.json_collections import Continuity, is_collection, part_in
-from raftkv.cli.files.records import EXPIRES, NO_VALUE, Part, Record, Unreadable
+from raftkv.cli.files.records import EXPIRES, NO_VALUE, Incomplete, Part, Record, Unreadable
 from raftkv.cli.files.stores import STORES
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.output.forms import json_bytes
@@ -184,8 +184,8 @@ class JsonRecords:
                 key = _key_in(found, text, "key")
                 record = self._record(line, key, b"", len(text), _expiry_in(found, text), part=part_in(found))
             else:
-                key, value, expires_ms, remark = self._pair_in(found, text)
-                record = self._record(line, key, value, len(text), expires_ms, remark)
+                key, value, expires_ms, refusal = self._pair_in(found, text)
+                record = self._record(line, key, value, len(text), expires_ms, refusal)
         except Unreadable as error:
             raise Unreadable(str(error), line) from None
         except RecursionError:  # parts of it are parsed or quoted further down the stack
@@ -209,7 +209,7 @@ class JsonRecords:
             raise Unreadable(f'unexpected member "{name}" in etcdctl output; --format json stores each member as a key')
         value, _ = yield from self._value()
         if name == "more" and value:
-            yield self._record(self.line, b"", None, 0, None, "etcd has more keys than this response holds (--limit)")
+            raise Incomplete("etcd has more keys than this response holds: export them without --limit")
 
     def _name(self) -> Steps:
         """Read the name of a member, and go to its value."""
@@ -294,12 +294,12 @@ class JsonRecords:
     # ---- from values to pairs
 
     def _pair_in(self, found: Any, text: str) -> tuple[bytes, bytes | None, int | None, str]:
-        """Return key, value, expiry and remark of the pair in an object. Raises Unreadable."""
+        """Return key, value, expiry and refusal of the pair in an object. Raises Unreadable."""
         if type(found) is not dict:
             raise Unreadable(f"expected a JSON object: {show_word(text.encode(errors='replace'))}")
         if self._store is not None:
             entry = STORES[self._store](found)
-            return entry.key, entry.value, None, entry.remark
+            return entry.key, entry.value, None, entry.refusal
         key_name, value_name = self._names
         for name in self._names:
             if name is not None and name not in found:
@@ -330,14 +330,14 @@ class JsonRecords:
         value: bytes | None,
         size: int,
         expires_ms: int | None = None,
-        remark: str = "",
+        refusal: str = "",
         part: Part | None = None,
     ) -> Record:
         ends = _LINE_ENDS.match(self._text, self._at)
         is_over = ends is not None and (self._is_last or ends[0].endswith("\n"))
         lines_read = self.line if is_over else line - 1
-        remark = remark or (NO_VALUE if value is None else "")
-        return Record(key, value, line, lines_read, size, self._passed + self._at, expires_ms, remark, part)
+        remark = NO_VALUE if value is None and not refusal else ""
+        return Record(key, value, line, lines_read, size, self._passed + self._at, expires_ms, remark, part, refusal)
 
     def _error(self, why: str) -> Unreadable:
         near = self._text[self._at : self._at + 40].partition("\n")[0]

@@ -1,34 +1,35 @@
 """Reads key-value pairs from a file or pipe in any supported format, encoding and compression.
 
-No record is returned until the checksums of a compressed file are verified and the first chunk is parsed. After that,
+No record is returned until the checksums of a compressed file are verified and the first part is parsed. After that,
 records are streamed, and memory use does not depend on the file size. A configuration file is parsed whole instead.
+The first part depends only on the content, never on how fast a pipe delivers it.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
+import re
 import stat
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import IO
 
 from raftkv.cli.files.compression import Compression, compression_of
 from raftkv.cli.files.content import MARK_BYTES, Content, Read, read_from
-from raftkv.cli.files.documents import DOCUMENTS, DocumentRecords
+from raftkv.cli.files.documents import DocumentRecords
 from raftkv.cli.files.encodings import RAW
-from raftkv.cli.files.framing import Framing, begins_export
-from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, needs_more_rows, recognise
+from raftkv.cli.files.framing import ExportRecords, Framing
+from raftkv.cli.files.recognition import FirstPart, Stated, form_named, is_recognisable, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
-from raftkv.cli.files.tables import TableRecords
 from raftkv.cli.lines import LINE_BYTES_MAX, Input
 
 FIRST_PART_BYTES = 1 << 20
-"""The first part is longer if its first record is."""
-FIRST_PART_S = 0.5
-"""So long after the first whole line of a slow pipe, what has arrived is the first part, if it shows the format."""
+"""The first part is a multiple of this if its first record is longer."""
+STREAMED_FORMATS = ("tsv", "text", "scan", "jsonl")
+"""With one of these as --format, the first part of a pipe is its first line, so records are returned as they arrive."""
 SPOOLED_BYTES_MAX = 16 << 20
 """A compressed pipe is buffered to verify it: in memory up to this size, and beyond it in a temporary file."""
+_FIRST_LINE = re.compile(rb"\s*+[^\n]*\n")
 
 
 class PairFile:
@@ -37,8 +38,8 @@ class PairFile:
     After `open`, `how` tells the user how the file is read. `size_bytes` is None for a pipe. `known` has the
     records whose sizes must be checked before anything is stored.
 
-    `named` is the format that the file's name suggests. It applies only if detection refuses the file, because scripts
-    rely on what detection reads. With `is_strict`, a file that the two read differently is refused.
+    `path` is None for standard input. The file `has_known_end` if a truncated one is refused, or if it is a
+    configuration file on disk, which no interrupted program is likely to have written.
     """
 
     database = None
@@ -47,14 +48,12 @@ class PairFile:
     _content: Content
     _reader: RecordReader
 
-    def __init__(
-        self, descriptor: int, stated: Stated, from_line: int = 1, named: str | None = None, *, is_strict: bool = False
-    ) -> None:
+    def __init__(self, descriptor: int, stated: Stated, from_line: int = 1, path: bytes | None = None) -> None:
         self.how = ""
         self.is_resumable = True
         self.known: list[Record] = []
-        self._named = None if stated.form or stated.is_table else named
-        self._is_strict = is_strict
+        self.has_known_end = False
+        self._path = path
         self._descriptor = descriptor
         status = os.fstat(descriptor)
         self._is_regular = stat.S_ISREG(status.st_mode)
@@ -64,7 +63,7 @@ class PairFile:
         self._stated = stated
         self._from_line = from_line
         self._first: list[Record] | None = None
-        self._rest = b""  # of a long first part, not yet parsed
+        self._rest = b""  # read, but not yet parsed
         self._is_read = self._is_over = False
         self._temporary = ExitStack()
 
@@ -95,87 +94,40 @@ class PairFile:
             start = await read()
         self._content = self._content_of(start, read)
         part = await self._first_part()
-        if begins_export(part.text):
-            self._named = None
-            if self._is_regular or self._compression:
-                await self._check_framing()
-        elif not self._stated.form and part.is_whole and not part.lines():
-            raise Unreadable("the input is empty, as after a failed export: if that is intended, specify --format")
-        elif self._stated.form in DOCUMENTS:
-            await self._open_document(self._stated.form, part.text)
-            return
+        named = None if self._path is None else form_named(self._path)
+        self._reader, self.how, self.has_known_end = recognise(part, self._stated, self._from_line, named)
+        if isinstance(self._reader, ExportRecords) and (self._is_regular or self._compression):
+            await self._check_framing()
+        text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :] + self._rest
         try:
-            self._reader, self.how = await self._recognise(part)
-            text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :]
             self._first = list(self._records(text))
-        except Unreadable as refusal:
-            if self._named is None:
-                if form := self._document_form(part):
-                    raise Unreadable(f"{refusal}; --format {form} can read this file", refusal.line) from None
+            if isinstance(self._reader, DocumentRecords):
+                await self._read_document()
+        except Unreadable as error:
+            if self._stated.form or not isinstance(self._reader, DocumentRecords):
                 raise
-            try:
-                await self._open_document(self._named, part.text)
-            except Unreadable as error:
-                raise Unreadable(f"{error} (the file's name selected --format {self._named})", error.line) from None
-        else:
-            if self._named is not None:
-                self._report_name(self._named, part, self._first)
-            elif self._is_strict and type(self._reader) is TableRecords and (form := self._document_form(part)):
-                raise Unreadable(f"the file can be read as csv and as {form}: specify --format")
+            raise Unreadable(f"{error} (the file's name selected --format {named})", error.line) from None
 
     async def _check_framing(self) -> None:
         """Refuse a truncated export before anything is stored. This only counts its lines."""
         position, framing = self._file.tell(), Framing()
-        async for text in self._whole_text():
+        read = self._rewound()
+        content = self._content_of(await read(), read)
+        while text := await content.read():
             for _ in framing.feed(text):
                 pass
         framing.end()
         self._file.seek(position)
 
-    async def _recognise(self, part: FirstPart) -> tuple[RecordReader, str]:
-        """Detection may read a regular file once more, to its end."""
-        if not self._is_regular:
-            return await recognise(part, self._stated, self._from_line)
-        position = self._file.tell()
-        try:
-            return await recognise(part, self._stated, self._from_line, self._whole_text())
-        finally:
-            self._file.seek(position)
-
-    async def _whole_text(self) -> AsyncIterator[bytes]:
-        read = self._rewound()
-        content = self._content_of(await read(), read)
-        while text := await content.read():
-            yield text
+    async def _read_document(self) -> None:
+        while (records := await self.more()) is not None:
+            self.known += records
+        self._first, self.is_resumable, self.size_bytes = self.known, False, None
+        self.has_known_end = self._is_regular and self._path is not None
 
     def _rewound(self) -> Read:
         self._file.seek(self._offset)
         return read_from(self._file, self._compression)
-
-    def _document_form(self, part: FirstPart) -> str | None:
-        """Return a format of configuration files that can read the text, unless the user has stated another."""
-        is_stated = self._stated.form or self._stated.is_table
-        return None if is_stated else next((form for form in DOCUMENTS if _pairs_as(form, part)), None)
-
-    async def _open_document(self, form: str, text: bytes) -> None:
-        if self._stated.is_table:
-            raise Unreadable(f"--format {form} has no header or selectable columns: omit those options")
-        if self._from_line > 1:
-            raise Unreadable(f"{form} files are read whole: omit --from-line")
-        self._reader, self.how = DocumentRecords(form), DOCUMENTS[form]
-        self._reader.feed(text)
-        while not self._is_read:
-            self._reader.feed(await self._read())
-        self._first = self.known = list(self._reader.end())
-        self._is_over, self.is_resumable, self.size_bytes = True, False, None
-
-    def _report_name(self, named: str, part: FirstPart, detected: list[Record]) -> None:
-        """Tell the user that the file is not read as its name suggests, unless that would give the same pairs."""
-        if _pairs_as(named, part) == [record[:2] for record in detected]:
-            return
-        if self._is_strict:
-            raise Unreadable(f"the file is named like {named}, but reads as {self.how.split(';')[0]}: specify --format")
-        self.how += f"; NOT read as {named}, despite its name: --format {named} does that"
 
     def close(self) -> None:
         """Remove the temporary file, if there is one. The descriptor stays open."""
@@ -210,26 +162,24 @@ class PairFile:
         return Content(start, read, self._stated.encoding, RAW if self._stated.form == "tsv" else "utf-8")
 
     async def _first_part(self) -> FirstPart:
-        text = await self._read()
-        wanted_bytes = FIRST_PART_BYTES
+        """Read the first part, and leave what has arrived beyond it in `_rest`."""
+        is_streamed = self._stated.form in STREAMED_FORMATS and not (self._is_regular or self._compression)
+        text, size_bytes = await self._read(), FIRST_PART_BYTES
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None) as timeout:
-                    while len(text) < wanted_bytes and not self._is_read:
-                        if timeout.when() is None and b"\n" in text and not self._is_regular:
-                            timeout.reschedule(asyncio.get_running_loop().time() + FIRST_PART_S)
-                        text += await self._read()
-            decoder = self._content.decoder
-            assert decoder is not None
-            part = FirstPart(text, self._is_read, decoder.has_mark, decoder.line_end)
-            if self._is_read or len(text) > LINE_BYTES_MAX:
-                return part
-            if is_recognisable(text, self._stated) and (
-                len(text) >= FIRST_PART_BYTES or not needs_more_rows(part, self._stated, self._from_line)
-            ):
-                return part
-            text += await self._read()
-            wanted_bytes = len(text) + FIRST_PART_BYTES
+            if is_streamed and (line := _FIRST_LINE.match(text)):
+                size_bytes = line.end()
+                break
+            if len(text) > size_bytes:
+                if size_bytes > LINE_BYTES_MAX or is_recognisable(text[:size_bytes], self._stated):
+                    break
+                size_bytes += FIRST_PART_BYTES
+            elif self._is_read:
+                break
+            else:
+                text += await self._read()
+        self._rest, decoder = text[size_bytes:], self._content.decoder
+        assert decoder is not None
+        return FirstPart(text[:size_bytes], self._is_read, decoder.line_end)
 
     async def _seekable(self, data: bytes, read: Read) -> IO[bytes]:
         """Return the regular file, or a temporary copy of the pipe, of which `data` has already been read."""
@@ -248,13 +198,3 @@ class PairFile:
                 ) from None
             data = await read()
         return spool
-
-
-def _pairs_as(form: str, part: FirstPart) -> list[tuple[bytes, bytes | None]] | None:
-    """Return the pairs in the complete lines of a configuration file; None if they aren't valid in this format."""
-    document = DocumentRecords(form)
-    try:
-        document.feed(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1])
-        return [record[:2] for record in document.end()]
-    except Unreadable:
-        return None

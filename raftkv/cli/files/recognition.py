@@ -1,43 +1,41 @@
-"""Detects the format of a file from its first chunk and the user's options.
+"""Chooses the format of a file: by `--format`, or else by a RaftKV header, the file's name, or its first part.
 
-If two interpretations give different data, the file is rejected, and the error lists the options that select one. The
-exception is an ordinary `tsv` export, which has no identifying header and is read as `tsv`.
+Nothing is guessed. If two readings give different data, the file is rejected, and the error names the options that
+select one.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
-from itertools import pairwise
 from typing import Any, NamedTuple
 
-from raftkv.cli.files.dialects import DECODERS, LineRecords, begins_text, has_expiry
-from raftkv.cli.files.documents import DOCUMENTS
-from raftkv.cli.files.escapes import Escapes
-from raftkv.cli.files.framing import ExportRecords, begins_export
+from raftkv.cli.files.dialects import DECODERS, UNDECLARED, LineRecords, begins_text, has_expiry
+from raftkv.cli.files.documents import DOCUMENTS, DocumentRecords, is_document
+from raftkv.cli.files.framing import ExportRecords, begins_export, begins_resumed_export
 from raftkv.cli.files.json_collections import is_collection
 from raftkv.cli.files.json_pairs import JsonRecords, Shape, first_objects
-from raftkv.cli.files.records import Misread, RecordReader, Unreadable, excerpt
+from raftkv.cli.files.records import EXPIRES, RecordReader, Unreadable
 from raftkv.cli.files.stores import STORES, store_of
 from raftkv.cli.files.tables import (
-    TITLES_MAX,
     Layout,
     TableRecords,
-    begins_with_header,
     first_rows,
     has_spaces_after,
     layout_of,
-    may_gain_header,
+    likely_header,
     name_of,
     separator_of,
 )
-from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.words import show_word
 
 FORMATS = ("tsv", "text", "jsonl", "json", "csv", "scan", *STORES, *DOCUMENTS)
 SAMPLED_OBJECTS = 100
+
+_EXTENSIONS = {
+    **{form.encode(): form for form in ("tsv", "csv", "json", "jsonl", *DOCUMENTS)},
+    b"ndjson": "jsonl",
+    b"yml": "yaml",
+}
 
 
 class Stated(NamedTuple):
@@ -51,6 +49,7 @@ class Stated(NamedTuple):
     header: bool | None = None
     strips_spaces: bool | None = None
     whole_record: bool = False
+    trusts_end: bool = False
 
     @property
     def is_table(self) -> bool:
@@ -61,22 +60,31 @@ class Stated(NamedTuple):
 
 
 class FirstPart(NamedTuple):
-    """The text that a file begins with, or all of it. `has_mark` and `line_end` are those of its `Decoder`."""
+    """The text that a file begins with, or all of it. `line_end` is that of its `Decoder`."""
 
     text: bytes
     is_whole: bool
-    has_mark: bool = False
     line_end: str = "\n"
-
-    @property
-    def is_resaved(self) -> bool:
-        """Whether it has a byte-order mark or line ends that RaftKV doesn't write."""
-        return self.has_mark or self.line_end != "\n" or b"\r\n" in self.text
 
     def lines(self) -> list[bytes]:
         """Return the complete lines that aren't blank, without their ends."""
         text = self.text if self.is_whole else self.text[: self.text.rfind(b"\n") + 1] or self.text
         return [line.removesuffix(b"\r") for line in text.split(b"\n") if line.strip(b" \r")]
+
+
+class Reading(NamedTuple):
+    """What reads a file, and a text that tells the user `how`. If it `checks_end`, it refuses a truncated file."""
+
+    reader: RecordReader
+    how: str
+    checks_end: bool = False
+
+
+def form_named(path: bytes) -> str | None:
+    """Return the format that a file's name selects, if any."""
+    name = re.sub(rb"\.(gz|zst)\Z", b"", path.rpartition(b"/")[2].lower())
+    _, dot, extension = name.rpartition(b".")
+    return _EXTENSIONS.get(extension if dot else b"") or ("env" if name.startswith(b".env.") else None)
 
 
 def is_recognisable(text: bytes, stated: Stated) -> bool:
@@ -89,218 +97,83 @@ def is_recognisable(text: bytes, stated: Stated) -> bool:
     return len(objects) == 2 or any(map(_is_record, objects))
 
 
-def _is_record(found: dict[str, Any]) -> bool:
-    return {"key", "value"} <= found.keys() or is_collection(found)
-
-
-def needs_more_rows(part: FirstPart, stated: Stated, from_line: int = 1) -> bool:
-    """Return whether a slow pipe may be a table whose next rows decide what its first row is."""
-    lines = part.lines()
-    try:
-        if (stated.form or _form_of(part, lines, stated)[0]) != "csv":
-            return not stated.form and len(lines) == 1 and b"\t" not in lines[0] and not _begins_json(part.text)
-        layout = _layout_of(part, stated, from_line)
-    except Unreadable:
-        return len(lines) < TITLES_MAX  # the next rows may resolve it
-    rows, _ = first_rows(part.text, layout.separator, is_whole=False, skips_spaces=layout.skips_spaces)
-    return stated.header is None and may_gain_header(rows, layout)
-
-
-async def recognise(
-    part: FirstPart, stated: Stated, from_line: int = 1, whole: AsyncIterator[bytes] | None = None
-) -> tuple[RecordReader, str]:
-    """Return what reads the file, and a text that tells the user how.
-
-    `whole` yields all text of a file that can be read twice. Raises Unreadable if the file is ambiguous.
-    """
+def recognise(part: FirstPart, stated: Stated, from_line: int = 1, named: str | None = None) -> Reading:
+    """Return how to read a file whose name selects the format `named`. Raises Unreadable if it is ambiguous."""
     if begins_export(part.text):
         if stated.form not in (None, "jsonl"):
             raise Unreadable(f"the file is a RaftKV export in JSON Lines: omit --format {stated.form}")
-        reader, _ = _json_reader(part, stated._replace(form="jsonl"), from_line)
-        return ExportRecords(reader), "a RaftKV export"
-    lines = part.lines()
-    form, remark = (stated.form, "") if stated.form else _form_of(part, lines, stated)
+        lines = _json_reading(part, stated._replace(form="jsonl"), from_line).reader
+        return Reading(ExportRecords(lines), "a RaftKV export", not begins_resumed_export(part.text))
+    form = stated.form or _form_of(part, stated, named)
     if form == "csv":
-        layout = _layout_of(part, stated, from_line)
-        return TableRecords(layout, from_line), _described(layout) + remark
-    if form not in DECODERS:
-        return _json_reader(part, stated, from_line)
-    if stated.is_table and not lines:
-        raise Unreadable("the file is empty, so it has no columns")
+        separator = stated.separator or ("\t" if named == "tsv" and not stated.form else None)
+        layout = _layout_of(part, stated._replace(separator=separator), from_line)
+        return Reading(TableRecords(layout, from_line), _described(layout))
+    if form not in DECODERS and form not in DOCUMENTS:
+        return _json_reading(part, stated, from_line, is_lines=form == "jsonl")
     if stated.is_table:
-        raise Unreadable(f"--format {form} has no header or selectable columns: omit it, or use --format csv")
-    check = None
-    if form == "tsv" and not stated.form:
-        tabbed = _TabbedLines(part, lines)
-        form = await tabbed.dialect(None if part.is_whole else whole)
-        if form == "tsv":
-            check = tabbed.check
-            remark += "; --format scan reads backslashes literally" if tabbed.has_escapes else ""
-    is_export = form == "text" and bool(lines) and begins_text(lines[0])
-    return LineRecords(form, from_line, check, is_export=is_export), _LINES[form] + remark
+        raise Unreadable(
+            f"--format {form} has no header or selectable columns: omit those options, or use --format csv"
+        )
+    if form in DOCUMENTS:
+        if from_line > 1:
+            raise Unreadable(f"{form} files are read whole: omit --from-line")
+        return Reading(DocumentRecords(form), DOCUMENTS[form])
+    if form == UNDECLARED and (header := likely_header(part.text, is_whole=part.is_whole)) >= from_line:
+        raise Unreadable("this line may be a header or data: --header skips it, --format tsv stores it", header)
+    return Reading(LineRecords(form, from_line, trusts_end=stated.trusts_end), _LINES[form])
 
 
 _LINES = {
     "tsv": "KEY<TAB>VALUE per line (tsv)",
+    UNDECLARED: "KEY<TAB>VALUE per line (tsv)",
     "text": "KEY<TAB>VALUE per line (text)",
     "scan": "KEY<TAB>VALUE per line, with literal backslashes (scan)",
 }
 _JSON = re.compile(rb'\s*(?:\{\s*(?:"|\}|\Z)|\[\s*(?:[\[{"\]]|\Z))')
+_PAIR_HEADER = re.compile(rb'(?i)"?key"?[,;|] ?"?value"?')
+_MAY_BEGIN_DOCUMENT = re.compile(rb"=|:\s|:\Z|\A\s*(?:#|\[|---)")
+"""Spares other files the time that it takes to load three parsers."""
 
 
 def _begins_json(text: bytes) -> bool:
     return bool(_JSON.match(text)) and b"\t" not in text.lstrip(b" \r\n").partition(b"\n")[0]  # a key may begin so
 
 
-def _form_of(part: FirstPart, lines: Sequence[bytes], stated: Stated) -> tuple[str, str]:
-    """Return the format of the file, and a remark if another one would give other pairs. `tsv` may yet be `scan`."""
+def _form_of(part: FirstPart, stated: Stated, named: str | None) -> str:
+    """Return the format of a file without --format. `json` stands for any shape."""
+    lines, is_json = part.lines(), _begins_json(part.text)
     if not lines:
-        return "tsv", ""
-    if begins_text(lines[0]) or any(map(has_expiry, lines)):
-        return "text", ""
+        raise Unreadable("the input is empty, as after a failed export: if that is intended, specify --format")
+    if begins_text(lines[0]):
+        return "text"
+    if named in ("json", "jsonl"):
+        return named
+    if is_json and named in ("csv", "yaml"):
+        raise Unreadable(f"the file is named like {named}, but begins like JSON: specify --format")
+    if named in DOCUMENTS and not stated.is_table:
+        return named
     if lines[0].startswith(b"```") and b"\t" not in lines[0]:
         raise Unreadable("the file begins with a Markdown code fence: remove the ``` lines", 1)
-    if _begins_json(part.text) or _has_json_line(lines):
-        return "json", ""
-    if stated.is_table:
-        return "csv", ""
-    if 2 * sum(b"\t" in line for line in lines) >= len(lines):
-        return _form_with_tabs(part, lines)
-    return ("tsv" if separator_of(part.text, is_whole=part.is_whole) is None else "csv"), ""
-
-
-def _has_json_line(lines: Sequence[bytes]) -> bool:
-    """Whether JSON follows a comment or title. Its commas must not be taken for the separators of a table."""
-    for line in lines[:TITLES_MAX]:
-        if b"\t" not in line and _JSON.match(line):
-            objects, rest = first_objects(line.decode("utf-8", "replace"), 1)
-            return (any(objects) and not rest) or lines[0].startswith((b"#", b"//"))
-    return False
-
-
-# ---- lines with tabs
-
-_QUOTED = re.compile(rb'(?:^|\t)"')
-_WHOLLY_QUOTED = re.compile(rb'(?:^|\t)"[^\t"]*"(?:\t|\Z)')
-_OF_SPREADSHEETS = re.compile(rb'^"(?:[^\t"]|"")*"\t|\t"[^\t]+""[^\t]*"\Z')
-"""A key in quotes, or a quote that is written twice: hardly any program stores such keys or values."""
-
-
-def _form_with_tabs(part: FirstPart, lines: Sequence[bytes]) -> tuple[str, str]:
-    """Tell the lines of RaftKV (`tsv`) from those of spreadsheets (`csv`)."""
-    tabs = Counter(line.count(b"\t") for line in lines)
-    rows, is_table = first_rows(part.text, "\t", is_whole=part.is_whole)
-    quoted = next(filter(_QUOTED.search, lines), None) if is_table else None
-    has_blank_rows = any(not line.strip(b"\t") for line in lines[1:])  # only the first key of an export may be empty
-    if has_blank_rows and b"\\" in part.text and _keys(lines, "tsv"):
-        raise Unreadable(
-            "the file has both backslashes and blank rows: --format tsv reads escapes, --format csv skips blank rows"
-        )
-    if has_blank_rows or tabs.most_common(1)[0][0] > 1 or (quoted is not None and len(tabs) > 1):
-        return "csv", ""
-    if quoted is None:
-        is_named = is_table and len(tabs) == 1 and b"\\" not in part.text and begins_with_header(rows)
-        return "tsv", "; the first line is imported as data; --header reads it as column names" if is_named else ""
-    is_usual = any(map(_OF_SPREADSHEETS.search, lines))
-    is_resaved = part.is_resaved
-    is_export = _may_be_written(lines, "tsv")
-    if (is_usual and is_resaved) or ((is_usual or is_resaved) and not is_export and not _may_be_written(lines, "scan")):
-        return "csv", "; --format tsv keeps the quotes"
-    if is_usual or is_resaved or not is_export:
-        raise _ambiguous_quotes(quoted)
-    return "tsv", "; --format csv removes the quotes"
-
-
-def _keys(lines: Sequence[bytes], dialect: str) -> list[bytes]:
-    """Return the keys on the lines; none if a line is invalid in the dialect."""
-    try:
-        return [DECODERS[dialect](line)[0] for line in lines]
-    except Unreadable:
-        return []
-
-
-def _ambiguous_quotes(line: bytes) -> Unreadable:
-    field = next(field for field in line.split(b"\t") if field.startswith(b'"'))
-    advice = "--format tsv or --format scan keeps them, --format csv removes them"
-    return Unreadable(f"the quotes in {excerpt(field)} are ambiguous: {advice}")
-
-
-def _may_be_written(lines: Sequence[bytes], dialect: str) -> bool:
-    """Whether RaftKV may have written these lines in a dialect: in ASCII, and in the order of the keys."""
-    return all(line.isascii() for line in lines) and _is_sorted(lines, dialect)
-
-
-def _is_sorted(lines: Sequence[bytes], dialect: str) -> bool:
-    keys = _keys(lines, dialect)
-    return bool(keys) and all(one < other for one, other in pairwise(keys))
-
-
-class _TabbedLines:
-    """Chooses between `tsv` and `scan`, and checks that the lines after the first part agree with the choice."""
-
-    def __init__(self, part: FirstPart, lines: Sequence[bytes]) -> None:
-        self._has_quotes = any(map(_QUOTED.search, lines))
-        self._is_plain = not self._has_quotes and b"\\" not in part.text
-        is_as_exported = not part.is_resaved and _is_sorted(lines, "tsv")  # lines of a `text` export needn't be ASCII
-        self._may_be_export = is_as_exported and part.text.isascii()
-        self._checked_lines = 0
-        # Quotes that a spreadsheet could have written get here only in a file that has the key order of an export.
-        is_vetted = self._has_quotes and first_rows(part.text, "\t", is_whole=part.is_whole)[1]
-        self._escapes = Escapes(is_suspicious=not is_vetted, is_as_exported=is_as_exported)
-        self._add(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1], 0)
-
-    @property
-    def has_escapes(self) -> bool:
-        """Whether the two dialects give different pairs."""
-        return self._escapes.first_difference > 0
-
-    async def dialect(self, whole: AsyncIterator[bytes] | None) -> str:
-        """Return the dialect, judged by the `whole` file if there is one. Raises Unreadable if it is ambiguous."""
-        with suppress(Unreadable):
-            if self._escapes.dialect() == "scan":
-                return "scan"
-            # Once a file reads as an export, only a sequence that Export doesn't write counts against that.
-            self._escapes.is_suspicious = self._is_plain
-        if whole is not None:
-            with suppress(Unreadable):  # an encoding error is reported when the import reaches its line
-                await self._survey(whole)
-        return self._escapes.dialect()
-
-    def check(self, line: bytes, number: int) -> None:
-        """Raise Unreadable if a line of a `tsv` shows that the file may be something else."""
-        if not self._has_quotes and _QUOTED.search(line):
-            is_spreadsheets = _OF_SPREADSHEETS.search(line) or line.count(b'"') % 2
-            is_quoted = is_spreadsheets or _WHOLLY_QUOTED.search(line)
-            if (self._is_plain and is_spreadsheets) or (is_quoted and not self._may_be_export):
-                raise _ambiguous_quotes(line)
-        if number <= self._checked_lines:
-            return
-        is_stored_differently = self.has_escapes
-        self._escapes.add(line, number)
-        with suppress(Unreadable):
-            if self._escapes.dialect() == "tsv":
-                return
-        kind = Misread if is_stored_differently else Unreadable
-        raise kind(f"the backslashes in {excerpt(line)} may be literal: specify --format scan or --format tsv")
-
-    async def _survey(self, whole: AsyncIterator[bytes]) -> None:
-        rest, lines = b"", 0
-        async for part in whole:
-            text, end, rest = (rest + part).rpartition(b"\n")
-            lines = self._add(text + end, lines)
-            if len(rest) > LINE_BYTES_MAX:
-                return
-        self._add(rest, lines)
-
-    def _add(self, text: bytes, lines_before: int) -> int:
-        """Add the lines of a text to the evidence, and return the number of its last complete line."""
-        if b"\\" in text:
-            for number, line in enumerate(text.split(b"\n"), lines_before + 1):
-                if number > self._checked_lines:
-                    self._escapes.add(line.removesuffix(b"\r"), number)
-        lines = lines_before + text.count(b"\n")
-        self._checked_lines = max(self._checked_lines, lines)
-        return lines
+    if is_json and named is None:
+        return "json"
+    if any(map(has_expiry, lines)):
+        return "text"
+    has_tabs = b"\t" in part.text
+    # An export that is named like a table must not lose its escapes and quotes.
+    if stated.is_table or (
+        named == "csv" and not (has_tabs and separator_of(part.text, is_whole=part.is_whole) == "\t")
+    ):
+        return "csv"
+    if named is None and _PAIR_HEADER.fullmatch(lines[0]):
+        return "csv"
+    if named is None and _MAY_BEGIN_DOCUMENT.search(lines[0].partition(b"\t")[0]):
+        text = part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1]
+        if form := next((form for form in DOCUMENTS if is_document(form, text)), None):
+            raise Unreadable(f"no file name selects a format: specify --format; --format {form} can read this text")
+    if named is None and not has_tabs:
+        raise Unreadable("no file name selects a format: specify --format, such as --format csv for a table")
+    return UNDECLARED
 
 
 # ---- JSON
@@ -309,14 +182,15 @@ _ETCD_RESPONSE = re.compile(
     r'\{\s*(?:"(?:count|more)"\s*:[^,{]*,\s*)*'
     r'(?:"header"\s*:\s*\{[^{}]*"cluster_id"|"kvs"\s*:\s*\[\s*\{[^{}]*"mod_revision")'
 )
-_SHAPES = {
-    Shape.OBJECTS: " (jsonl)",
-    Shape.ARRAY: " (json)",
-    Shape.MEMBERS: " (json); --format jsonl reads the object as one key-value pair",
-}
+_PRINTED_MEMBERS = {"key", "value", "version", EXPIRES}
+"""Those of a pair that RaftKV prints."""
 
 
-def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonRecords, str]:
+def _is_record(found: dict[str, Any]) -> bool:
+    return {"key", "value"} <= found.keys() or is_collection(found)
+
+
+def _json_reading(part: FirstPart, stated: Stated, from_line: int, *, is_lines: bool = True) -> Reading:
     if stated.separator or stated.header is not None or stated.strips_spaces is not None:
         raise Unreadable("the file is JSON, so the header and separator options do not apply")
     if stated.form in STORES and stated.is_table:
@@ -326,25 +200,42 @@ def _json_reader(part: FirstPart, stated: Stated, from_line: int) -> tuple[JsonR
     is_response = _ETCD_RESPONSE.match(text) is not None
     exporter = "etcd" if is_response else store_of(objects)
     store = stated.form if stated.form in STORES else None if stated.form or stated.is_table else exporter
+    if store and not stated.form:
+        _check_store(store, text)
     if text.startswith("["):
         shape = Shape.ARRAY
     elif store == "etcd" and (is_response or store_of(objects) != "etcd"):
         shape = Shape.ETCD
-    elif store or stated.form == "jsonl" or stated.is_table:
+    elif store or is_lines or stated.is_table:
         shape = Shape.OBJECTS
     elif stated.form == "json":
         shape = Shape.MEMBERS
     elif not objects:  # broken, or longer than any pair
         shape = Shape.OBJECTS if part.is_whole or "\n{" in text else Shape.MEMBERS
     else:
-        is_one = len(objects) == 1 and not rest and part.is_whole
-        shape = Shape.MEMBERS if is_one and not _is_record(objects[0]) else Shape.OBJECTS
+        shape = _shape_of_only(objects[0]) if len(objects) == 1 and not rest and part.is_whole else Shape.OBJECTS
     value = None if stated.whole_record else stated.value or "value"
     reader = JsonRecords(shape, stated.key or "key", value, from_line, store)
-    if store:
-        plain = "jsonl" if shape is Shape.OBJECTS else "json"
-        return reader, f"{shape.value}, decoded from base64 ({store}); --format {plain} does not decode"
-    return reader, shape.value + _SHAPES[shape] + (f"; --format {exporter} decodes its base64" if exporter else "")
+    form = f", decoded from base64 ({store})" if store else " (jsonl)" if shape is Shape.OBJECTS else " (json)"
+    return Reading(reader, shape.value + form, shape is not Shape.OBJECTS)
+
+
+def _check_store(store: str, text: str) -> None:
+    """Refuse JSON that only resembles a complete export of the store."""
+    if store == "consul":
+        plain = "json" if text.startswith("[") else "jsonl"
+        raise Unreadable(f"the values may be base64: --format consul decodes them, --format {plain} stores the text")
+    if '"key"' in text and '"value"' not in text:
+        raise Unreadable("no entry has a value, as with etcdctl's --keys-only: --format etcd stores empty values")
+
+
+def _shape_of_only(found: dict[str, Any]) -> Shape:
+    """Return the shape of a file that is one object."""
+    if not _is_record(found):
+        return Shape.MEMBERS
+    if is_collection(found) or found.keys() <= _PRINTED_MEMBERS:
+        return Shape.OBJECTS
+    raise Unreadable('the object is ambiguous: --format json stores each member, --format jsonl only "value" as "key"')
 
 
 # ---- tables
@@ -360,7 +251,7 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
     if separator is None:
         raise Unreadable("no field separator found: the file needs at least two columns")
     strips_spaces = has_spaces_after(rest, separator) if stated.strips_spaces is None else stated.strips_spaces
-    rows, _ = first_rows(part.text, separator, is_whole=part.is_whole, skips_spaces=strips_spaces)
+    rows = first_rows(part.text, separator, is_whole=part.is_whole, skips_spaces=strips_spaces)
     layout = layout_of(
         rows[1:] if said else rows,
         separator,
@@ -381,14 +272,14 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
 
 
 def _described(layout: Layout) -> str:
-    """Return how a table is read, and which option would read it otherwise."""
+    """Return how a table is read."""
 
     def column(at: int) -> str:
         return show_word(layout.names[at].encode("utf-8", "surrogateescape")) if at < len(layout.names) else str(at + 1)
 
-    spaces = "; leading spaces are removed, --spaces keep stores them" if layout.skips_spaces else ""
+    spaces = "; leading spaces are removed" if layout.skips_spaces else ""
     table = f"a table with {name_of(layout.separator)}s (csv), key from column {column(layout.key)}"
     if layout.whole_record:
         return f"{table}, each row as a JSON object{spaces}"
-    header = "a header; --no-header imports it as data" if layout.names else "no header; use --header if it has one"
+    header = "a header" if layout.names else "no header"
     return f"{table}, value from column {column(layout.value)}, {header}{spaces}"

@@ -119,6 +119,10 @@ class Unsupported(Unreadable):
     """The source is well-formed, but the cluster can't store a record, or the source's server refuses a request."""
 
 
+class Incomplete(Unreadable):
+    """The source is known to lack keys, or to be out of date."""
+
+
 class Unavailable(Unreadable):
     """The source's server doesn't answer."""
 

@@ -13,32 +13,35 @@ from raftkv.cli.files.records import Unreadable
 
 Entry = Mapping[str, Any]
 _CONSUL_MEMBERS = {"key", "flags", "value"}
+_CONSUL_LOCK_FLAGS = (float(0x2DDCCBC058A50C18), float(0xE0F69A2BAA414DE0))
+"""Consul's API marks the keys of locks and semaphores so. An export has no other trace of their sessions."""
 
 
 class Decoded(NamedTuple):
-    """The pair in an entry, and a `remark` if something in the entry is not imported."""
+    """The pair in an entry. `value` and `refusal` are those of a `Record`."""
 
     key: bytes
-    value: bytes
-    remark: str
+    value: bytes | None
+    refusal: str = ""
 
 
 def _etcd_pair(entry: Entry) -> Decoded:
     """etcd encodes both key and value, and omits an empty value."""
     key = _base64(entry, "key")
-    if "value" not in entry:
-        return Decoded(key, b"", "an etcd entry has no value (it is empty, or --keys-only was given): read as empty")
-    remark = "an etcd lease is ignored: its key will not expire" if entry.get("lease") else ""
-    return Decoded(key, _base64(entry, "value"), remark)
+    if entry.get("lease") not in (None, 0, "0"):
+        return Decoded(key, None, "it has an etcd lease, without which it would never expire")
+    return Decoded(key, _base64(entry, "value") if "value" in entry else b"")
 
 
 def _consul_pair(entry: Entry) -> Decoded:
     """Consul encodes only the value."""
-    key = entry.get("key")
-    if type(key) is not str:
+    name = entry.get("key")
+    if type(name) is not str:
         raise Unreadable('"key" is missing or not a string')
-    remark = "Consul flags are ignored" if entry.get("flags") else ""
-    return Decoded(key.encode("utf-8", "surrogatepass"), _base64(entry, "value"), remark)
+    key, value = name.encode("utf-8", "surrogatepass"), _base64(entry, "value")
+    if entry.get("session") or entry.get("Session") or entry.get("flags") in _CONSUL_LOCK_FLAGS:
+        return Decoded(key, None, "it belongs to a Consul lock or session, which would never be released")
+    return Decoded(key, value, "it has Consul flags, which RaftKV doesn't support" if entry.get("flags") else "")
 
 
 STORES: dict[str, Callable[[Entry], Decoded]] = {"etcd": _etcd_pair, "consul": _consul_pair}
@@ -51,7 +54,7 @@ def store_of(entries: Sequence[Entry]) -> str | None:
         return None
     if {"key", "create_revision", "mod_revision"} <= entries[0].keys():
         return "etcd"
-    if entries[0].keys() - {"namespace", "partition"} != _CONSUL_MEMBERS:
+    if entries[0].keys() - {"namespace", "partition", "session", "Session"} != _CONSUL_MEMBERS:
         return None
     encoded = sum(_decoded(entry.get("value")) is not None for entry in entries)
     return "consul" if 2 * encoded > len(entries) else None  # one damaged value must not hide the format

@@ -246,8 +246,8 @@ def layout_of(
     """Find out where a table that begins with these rows has its pairs.
 
     `key` and `value` are the columns that were asked for: a name, or a number from 1 on. `header` says whether there is
-    a header; if nobody said so, it is recognised. Raises Unreadable if it can't be told which columns to take, or
-    whether a row from `from_line` on is a title or a pair.
+    a header; otherwise only the names of the columns show one. Raises Unreadable if it can't be told which columns to
+    take, or whether a row from `from_line` on is a title, a header or a pair.
     """
     title = _title(rows)
     filled = [row for row in rows if not row.is_blank and row.line > title]
@@ -259,7 +259,7 @@ def layout_of(
     whole = [row for row in filled if len(row.fields) == usual]
     width = max(2, *(at + 1 for row in whole for at, field in enumerate(row.fields) if field.strip()))
     wanted = [name for name in (key, value) if name and not name.isdecimal()]
-    head = _header(filled, width, wanted, header)
+    head = _header(filled, wanted, header)
     names = tuple(field.strip() for field in head.fields) if head else ()
     columns = [_column(name, names, width) for name in (key, value)]
     if whole_record:
@@ -294,6 +294,10 @@ def layout_of(
                 f"--from-line {head.line if head else filled[0].line} skips the title",
                 row.line,
             )
+    first = filled[0]
+    if head is None and header is None and first.line >= from_line and _may_be_header(first, layout):
+        advice = "specify --header or --no-header"
+        raise Unreadable(f"{_shown(first, separator)} may be a header or data: {advice}", first.line)
     return layout
 
 
@@ -309,6 +313,13 @@ def _member_names(head: Row, width: int) -> tuple[str, ...]:
 
 def _may_be_pair(row: Row, layout: Layout) -> bool:
     return not row.is_blank and len(row.fields) > max(layout.key, layout.value) and not any(row.fields[layout.width :])
+
+
+def _may_be_header(row: Row, layout: Layout) -> bool:
+    """Only a number other than a year shows that a full row is data. A row that can't be a pair fails later."""
+    fields = [field.strip() for field in row.fields[: layout.width]]
+    has_number = any(_is_number(field) and not re.fullmatch(r"(19|20)\d\d", field) for field in fields)
+    return _may_be_pair(row, layout) and not (has_number and fields[layout.key])
 
 
 def _filled_fields(row: Row) -> int:
@@ -338,12 +349,11 @@ def _title(rows: Sequence[Row]) -> int:
     return 0
 
 
-def _header(filled: Sequence[Row], width: int, wanted: Sequence[str], stated: bool | None) -> Row | None:
+def _header(filled: Sequence[Row], wanted: Sequence[str], stated: bool | None) -> Row | None:
     """Return the row with the columns' names, if there is one.
 
-    That is a row with the `wanted` names, or with `key` and `value`; the rows above it are a title. Otherwise the first
-    row is a header if it has usual names only, or if there are numbers below a name. Raises Unreadable if the wanted
-    names aren't there.
+    That is a row with the `wanted` names, or with `key` and `value`; the rows above it are a title. Otherwise it is the
+    first row, if that was `stated`. Raises Unreadable if the wanted names aren't there.
     """
     if stated is False:
         return None
@@ -351,32 +361,31 @@ def _header(filled: Sequence[Row], width: int, wanted: Sequence[str], stated: bo
         names = {field.strip().casefold() for field in row.fields}
         if {name.strip().casefold() for name in wanted or ("key", "value")} <= names:
             return row
-    first, others = filled[0], filled[1:]
+    first = filled[0]
     there = {field.strip().casefold() for field in first.fields}
     for name in wanted:
         if name.strip().casefold() not in there:
             shown = ", ".join(field for field in first.fields if field.strip())
             raise Unreadable(f"there is no column {show_word(_bytes(name))} in the first row: {shown}")
-    names = {field.strip() for field in first.fields[:width]}
-    is_named = len(names) == width and "" not in names and not any(map(_is_number, names))
-    has_numbers = len(others) > 1 and any(
-        all(at < len(row.fields) and _is_number(row.fields[at]) for row in others) for at in range(width)
-    )
-    is_usual = {name.casefold() for name in names} <= USUAL_NAMES and bool(others)
-    return first if stated or (is_named and (has_numbers or is_usual)) else None
+    return first if stated else None
 
 
-def begins_with_header(rows: Sequence[Row]) -> bool:
-    """Return whether the first row of a table with two columns looks like a header."""
-    return bool(rows) and _header(rows, 2, (), None) is rows[0]
+def likely_header(text: bytes, *, is_whole: bool) -> int:
+    """Return the line that looks like the header of two tab-separated columns, or 0.
 
-
-def may_gain_header(rows: Sequence[Row], layout: Layout) -> bool:
-    """Return whether the next row of a table may show that the first one is a header, and no pair."""
-    filled = [row for row in rows if not row.is_blank and row.line > layout.header_line]
-    if layout.names:
-        return False
-    return len(filled) < 2 or _header([*filled, filled[-1]], layout.width, (), None) is not None
+    It has `key` and `value`; or it is the first, and has usual names only, or a name with only numbers below it.
+    """
+    rows = [row for row in first_rows(text, "\t", is_whole=is_whole) if len(row.fields) == 2]
+    if len(rows) < 2:
+        return 0
+    if head := _header(rows, (), None):
+        return head.line
+    first, *others = rows
+    names = {field.strip().casefold() for field in first.fields}
+    if len(names) < 2 or "" in names or any(map(_is_number, names)):
+        return 0
+    has_numbers = len(others) > 1 and any(all(_is_number(row.fields[at]) for row in others) for at in (0, 1))
+    return first.line if has_numbers or names <= USUAL_NAMES else 0
 
 
 def _is_number(text: str) -> bool:
@@ -396,7 +405,7 @@ def separator_of(text: bytes, *, is_whole: bool) -> str | None:
     for separator in SEPARATORS.values():
         if separator.encode() not in text:
             continue
-        rows, _ = first_rows(text, separator, is_whole=is_whole)
+        rows = first_rows(text, separator, is_whole=is_whole)
         counts = Counter(len(row.fields) for row in rows if not row.is_blank)
         usual, number = counts.most_common(1)[0] if counts else (1, 0)
         if usual > 1:
@@ -419,17 +428,12 @@ def has_spaces_after(text: bytes, separator: str) -> bool:
     return 0 < rest.count(mark) - rest.count(mark + b'"') == rest.count(mark + b" ")
 
 
-def first_rows(text: bytes, separator: str, *, is_whole: bool, skips_spaces: bool = False) -> tuple[list[Row], bool]:
-    """Return the complete rows of a table's beginning, and whether all of it can be read.
-
-    If a row can't be read, those before it are returned.
-    """
+def first_rows(text: bytes, separator: str, *, is_whole: bool, skips_spaces: bool = False) -> list[Row]:
+    """Return the complete rows of a table's beginning, up to the first that can't be read."""
     rows, found = Rows(separator, skips_spaces=skips_spaces), []
-    try:
+    with suppress(Unreadable):
         for row in rows.feed(text):
             found.append(row)
         for row in rows.end() if is_whole else ():
             found.append(row)
-    except Unreadable:
-        return found, False
-    return found, True
+    return found

@@ -26,7 +26,7 @@ ENCODERS = {"tsv": encode_tsv, "text": encode_text}
 
 
 def records(dialect: str, data: bytes, from_line: int = 1) -> list[Record]:
-    reader = LineRecords(dialect, from_line)
+    reader = LineRecords(dialect, from_line, trusts_end=True)
     return [*reader.feed(data), *reader.end()]
 
 

@@ -6,18 +6,18 @@ import asyncio
 import gzip
 import json
 import os
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from raftkv.cli.files import pair_file
 from raftkv.cli.files.framing import Framing, encode_export_end, encode_export_header
-from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import Stated
 from raftkv.cli.files.records import Record, Unreadable
 from tests.cli.commands.data.transfer_rig import run, stored
 from tests.cli.fakes import Shell
+from tests.cli.files.reading import read_into
 
 
 def framed(*records: dict[str, object]) -> bytes:
@@ -31,14 +31,6 @@ EXPORT = framed(
     *({"key": "l", "type": "list", "length": 3, "offset": at, "elements": [str(at)]} for at in range(3)),
     {"key": "z", "value": 12},
 )
-
-
-async def read_into(records: list[Record], descriptor: int, stated: Stated, from_line: int = 1) -> None:
-    with closing(PairFile(descriptor, stated, from_line)) as file:
-        await file.open()
-        while (more := await file.more()) is not None:
-            for record in more:
-                records.append(record)
 
 
 async def from_pipe(records: list[Record], data: bytes, stated: Stated, from_line: int = 1) -> None:

@@ -7,19 +7,19 @@ import csv
 import io
 import os
 import random
-from contextlib import closing
+import select
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from raftkv.cli.commands.data.exporting import ENCODERS
-from raftkv.cli.files import pair_file
 from raftkv.cli.files.dialects import TEXT_HEADER
-from raftkv.cli.files.pair_file import PairFile
-from raftkv.cli.files.recognition import Stated, is_recognisable
+from raftkv.cli.files.recognition import Stated
 from raftkv.cli.files.records import Record, Unreadable
 from raftkv.cli.output.forms import PAIRS
 from raftkv.protocol.limits import VALUE_BYTES_MAX
+from tests.cli.files.reading import read_into
 from tests.seeds import seeds
 
 FILES = 300
@@ -34,16 +34,11 @@ Pairs = list[tuple[bytes, bytes]]
 
 
 def records_of(path: Path, data: bytes, stated: Stated) -> list[Record]:
-    async def read(file: PairFile) -> list[Record]:
-        await file.open()
-        found: list[Record] = []
-        while (records := await file.more()) is not None:
-            found += records
-        return found
-
+    records: list[Record] = []
     path.write_bytes(data)
-    with path.open("rb") as source, closing(PairFile(source.fileno(), stated)) as file:
-        return asyncio.run(read(file))
+    with path.open("rb") as source:
+        asyncio.run(read_into(records, source.fileno(), stated, path=bytes(path)))
+    return records
 
 
 def arbitrary_pairs(rng: random.Random) -> Pairs:
@@ -63,7 +58,7 @@ def check_round_trip(path: Path, form: str, pairs: Pairs) -> bool:
         records, is_restored = records_of(path, data, Stated()), True
     except Unreadable as error:
         assert form == "tsv", pairs  # the others can't be mistaken
-        assert "--format tsv" in str(error)
+        assert "--format" in str(error)
         records, is_restored = records_of(path, data, Stated(form)), False
     assert [(record.key, record.value) for record in records] == pairs
     assert not any(record.expires_ms or record.remark for record in records)
@@ -75,7 +70,7 @@ def check_round_trip(path: Path, form: str, pairs: Pairs) -> bool:
 def test_an_export_is_restored_exactly_or_refused(form: str, seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     restored = sum(check_round_trip(tmp_path / "export", form, arbitrary_pairs(rng)) for _ in range(FILES))
-    assert restored > 0.8 * FILES
+    assert restored == FILES or (form == "tsv" and restored)
 
 
 @seeds(1, 24, quick=False)
@@ -90,16 +85,17 @@ def test_so_is_one_with_the_largest_values(form: str, seed: int, tmp_path: Path)
 
 
 @seeds(1, 80, quick=False)
-def test_the_output_of_scan_that_shows_its_format_is_restored_or_refused(seed: int, tmp_path: Path) -> None:
+def test_the_output_of_scan_is_restored_or_refused(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     for _ in range(FILES):
-        pairs = [pair for pair in arbitrary_pairs(rng) if b"\\x" not in b"".join(pair) and pair[0] < b"\xff"]
-        pairs.append((b"\xff", b"\n"))
+        pairs = [pair for pair in arbitrary_pairs(rng) if b"\\x" not in b"".join(pair)]
+        pairs = pairs or [(b"a", b"1")]
         data = b"".join(line + b"\n" for pair in pairs for line in PAIRS.lines(pair, "plain"))
         try:
             assert [record[:2] for record in records_of(tmp_path / "scan", data, Stated())] == pairs
         except Unreadable as error:
-            assert "--format scan" in str(error)
+            assert "--format" in str(error)
+            assert [record[:2] for record in records_of(tmp_path / "scan", data, Stated("scan"))] == pairs
 
 
 CELLS = [
@@ -149,9 +145,11 @@ def test_each_row_that_python_reads_is_stored_or_reported_with_its_line(seed: in
     accepted = 0
     for _ in range(FILES):
         text = arbitrary_table(rng)
-        try:
-            records = records_of(tmp_path / "table", text.encode(), Stated())
-        except Unreadable:
+        records = None
+        for stated in (Stated(), Stated(header=False)):
+            with suppress(Unreadable):
+                records = records or records_of(tmp_path / "table.csv", text.encode(), stated)
+        if records is None:
             continue
         accepted += 1
         by_line = {record.line: record for record in records}
@@ -174,7 +172,7 @@ def test_each_row_that_python_reads_is_stored_or_reported_with_its_line(seed: in
 
 
 def test_a_carriage_return_in_quotes_is_kept_where_it_also_ends_rows(tmp_path: Path) -> None:
-    records = records_of(tmp_path / "table", b'a,"x\ry"\rb,2\r', Stated())
+    records = records_of(tmp_path / "table", b'a,"x\ry"\rb,2\r', Stated(header=False))
     assert [record[:2] for record in records] == [(b"a", b"x\ry"), (b"b", b"2")]
 
 
@@ -188,28 +186,34 @@ def test_unicode_text_of_a_spreadsheet_has_no_escapes_by_default(tmp_path: Path)
         records_of(tmp_path / "table", "zoe\tCORP\\tom\r\nJürgen\tCORP\\nina\r\n".encode("utf-16"), Stated())
 
 
-def test_json_after_the_first_part_may_show_the_output_of_scan(tmp_path: Path) -> None:
-    pairs = [(b"a", b'{"m":"a\\nb"}'), *((b"k%02d" % n, b"x" * 30_000) for n in range(80)), (b"z", b'{"m":"q\\"q"}')]
-    data = b"".join(b"%s\t%s\n" % pair for pair in pairs)
-    assert [record[:2] for record in records_of(tmp_path / "scan", data, Stated())] == pairs
+@pytest.mark.parametrize(
+    ("stated", "data", "stored"),
+    [
+        (Stated(), b"a\tdir\\temp\nb\tC:\\Users\n", []),
+        (Stated(), b"a\t1\nb\t2\nc\tdir\\temp\n", []),
+        (Stated(), b"shoe\tsize\nboot\t5\nclog\t6\n", []),
+        (Stated(), b'{"a": 1}\n{"a": 2}\n', []),
+        (Stated("csv"), b"a,1\nb,2\nkey,value\n", []),
+        (Stated("tsv"), b"a\t1\nb\t2\nc\n", [b"a", b"b"]),
+    ],
+)
+def test_the_speed_of_a_pipe_changes_nothing(stated: Stated, data: bytes, stored: list[bytes]) -> None:
+    async def outcome(step: int) -> tuple[list[bytes], str]:
+        async def write() -> None:
+            for at in range(0, len(data), step):
+                os.write(write_end, data[at : at + step])
+                while not reading.done() and select.select([read_end], [], [], 0)[0]:
+                    await asyncio.sleep(0)
 
+        read_end, write_end = os.pipe()
+        records: list[Record] = []
+        reading = asyncio.create_task(read_into(records, read_end, stated))
+        await write()
+        os.close(write_end)
+        with pytest.raises(Unreadable) as caught:
+            await reading
+        os.close(read_end)
+        return [record.key for record in records], str(caught.value)
 
-def test_the_header_of_a_slow_pipe_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    read_end, write_end = os.pipe()
-    later = [b"1,5\n", b"2,6\n"]
-
-    def write_after_the_pause(text: bytes, stated: Stated) -> bool:
-        os.write(write_end, later.pop(0) if later else b"")
-        return is_recognisable(text, stated)
-
-    async def first_values(file: PairFile) -> list[bytes | None]:
-        await file.open()
-        return [record.value for record in await file.more() or ()]
-
-    monkeypatch.setattr(pair_file, "FIRST_PART_S", 0)
-    monkeypatch.setattr(pair_file, "is_recognisable", write_after_the_pause)
-    os.write(write_end, b"id,score\n")
-    with closing(PairFile(read_end, Stated())) as file:
-        assert asyncio.run(first_values(file)) == [None, b"5", b"6"]
-    os.close(read_end)
-    os.close(write_end)
+    fast = asyncio.run(outcome(len(data)))
+    assert (asyncio.run(outcome(1)), fast[0]) == (fast, stored)

@@ -8,19 +8,19 @@ import pytest
 
 from raftkv.cli.files.json_pairs import JsonRecords, Shape
 from raftkv.cli.files.recognition import Stated
-from raftkv.cli.files.records import Unreadable
+from raftkv.cli.files.records import Incomplete, Unreadable
 from tests.cli.files.reading import read, read_json
 
 HEADER = {"cluster_id": 4321243988580248700, "member_id": 18373617905855807117, "revision": 5, "raft_term": 2}
 KVS = [
     {"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "Wm/Dqw=="},
-    {"key": "Ymlu", "create_revision": 4, "mod_revision": 4, "version": 1, "value": "/wAK", "lease": 45074376737},
+    {"key": "Ymlu", "create_revision": 4, "mod_revision": 4, "version": 1, "value": "/wAK"},
     {"key": "ZGlyLw==", "create_revision": 3, "mod_revision": 3, "version": 1},
 ]
 ETCD = {"header": HEADER, "kvs": KVS, "count": 3}
 CONSUL = [
     {"key": "a", "flags": 0, "value": "Wm/Dqw=="},
-    {"key": "bin", "flags": 42, "value": "/wAK"},
+    {"key": "bin", "flags": 0, "value": "/wAK"},
     {"key": "dir/", "flags": 0, "value": ""},
 ]
 PAIRS = [(b"a", "Zoë".encode()), (b"bin", b"\xff\0\n"), (b"dir/", b"")]
@@ -40,7 +40,7 @@ PAIRS = [(b"a", "Zoë".encode()), (b"bin", b"\xff\0\n"), (b"dir/", b"")]
     ],
 )
 def test_exports_are_decoded(store: str, text: str) -> None:
-    for stated in (Stated(), Stated(store)):
+    for stated in (Stated(), Stated(store)) if store == "etcd" else (Stated(store),):
         pairs, how = read(text.encode(), stated)
         assert pairs == PAIRS
         assert f"({store})" in how
@@ -50,24 +50,40 @@ def test_an_empty_etcd_has_no_pairs() -> None:
     assert read(json.dumps({"header": HEADER}).encode())[0] == []
 
 
-def test_what_is_not_imported_is_remarked_on() -> None:
-    text = json.dumps({**ETCD, "more": True}).encode()
-    plain, lease, empty, more = read_json(JsonRecords(Shape.ETCD, store="etcd"), text, 1)
-    assert not plain.remark
-    assert "lease" in lease.remark
-    assert "--keys-only" in empty.remark
-    assert (more.value, "--limit" in more.remark) == (None, True)
-    entries = read_json(JsonRecords(Shape.ARRAY, store="consul"), json.dumps(CONSUL).encode())
-    assert [entry.remark for entry in entries] == ["", "Consul flags are ignored", ""]
+@pytest.mark.parametrize(
+    ("store", "members", "why", "value"),
+    [
+        ("etcd", {"lease": 45074376737}, "etcd lease", None),
+        ("etcd", {"lease": 0}, "", b"1"),
+        ("consul", {"flags": 3304740253564472344}, "lock or session", None),
+        ("consul", {"flags": 0xE0F69A2BAA414DE0}, "lock or session", None),
+        ("consul", {"flags": 0, "session": "adf4238a"}, "lock or session", None),
+        ("consul", {"flags": 42}, "Consul flags", b"1"),
+    ],
+)
+def test_a_key_that_can_not_be_copied_exactly_is_refused(
+    store: str, members: dict[str, object], why: str, value: bytes | None
+) -> None:
+    text = json.dumps([{"key": "YQ==", "value": "MQ==", **members}]).encode()
+    (record,) = read_json(JsonRecords(Shape.ARRAY, store=store), text)
+    assert (why in record.refusal, bool(record.refusal), record.value, record.remark) == (True, bool(why), value, "")
+
+
+def test_a_response_that_lacks_keys_or_values_is_refused() -> None:
+    with pytest.raises(Incomplete, match="--limit"):
+        read(json.dumps({**ETCD, "more": True}).encode())
+    keys_only = json.dumps({**ETCD, "kvs": KVS[2:]}).encode()
+    with pytest.raises(Unreadable, match="--keys-only: --format etcd"):
+        read(keys_only)
+    assert read(keys_only, Stated("etcd"))[0] == PAIRS[2:]
 
 
 def test_similar_json_is_not_decoded() -> None:
     assert read(b'[{"key": "a", "value": "test"}]')[0] == [(b"a", b"test")]
     assert read(b'[{"key": "a", "flags": 0, "value": "a b"}]')[0] == [(b"a", b"a b")]
     assert read(b'{"header": {"a": 1}, "kvs": []}')[0] == [(b"header", b'{"a": 1}'), (b"kvs", b"[]")]
-    pairs, how = read(json.dumps(CONSUL).encode(), Stated("json"))
+    pairs, _ = read(json.dumps(CONSUL).encode(), Stated("json"))
     assert pairs[0] == (b"a", b"Wm/Dqw==")
-    assert "--format consul decodes" in how
 
 
 @pytest.mark.parametrize(
@@ -80,13 +96,14 @@ def test_similar_json_is_not_decoded() -> None:
 )
 def test_damaged_exports_are_refused(document: object, why: str) -> None:
     with pytest.raises(Unreadable, match=why):
-        read(json.dumps(document).encode())
+        read(json.dumps(document).encode(), Stated("consul" if type(document) is list else "etcd"))
 
 
 def test_text_that_is_also_base64_names_the_format_that_keeps_it() -> None:
     entries = [{"key": "a", "flags": 0, "value": "true"}, {"key": "b", "flags": 0, "value": "1234"}]
     for form, text in (("json", json.dumps(entries)), ("jsonl", "\n".join(map(json.dumps, entries)))):
-        assert f"--format {form} does not decode" in read(text.encode())[1]
+        with pytest.raises(Unreadable, match=f"--format consul decodes them, --format {form} stores"):
+            read(text.encode())
         assert read(text.encode(), Stated(form))[0] == [(b"a", b"true"), (b"b", b"1234")]
 
 

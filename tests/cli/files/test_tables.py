@@ -26,9 +26,7 @@ FIELDS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0
 
 
 def rows_of(text: str, separator: str = ",") -> list[Row]:
-    rows, is_readable = first_rows(text.encode(), separator, is_whole=True)
-    assert is_readable
-    return rows
+    return first_rows(text.encode(), separator, is_whole=True)
 
 
 def pairs(text: str, layout: Layout, from_line: int = 1) -> list[tuple[bytes, bytes | None]]:
@@ -80,13 +78,8 @@ def test_what_is_no_row(text: str, line: int, why: str) -> None:
     ("text", "columns", "header_line"),
     [
         ("a,1\nb,2\n", (0, 1), 0),
-        ("a,x\nb,y\n", (0, 1), 0),
         ("key,value\na,x\n", (0, 1), 1),
         ("Value , KEY\nx,a\n", (1, 0), 1),
-        ("id,email\n1,a@b\n2,c@d\n", (0, 1), 1),  # numbers below a name
-        ("id,email\nu1,a@b\n", (0, 1), 1),  # usual names
-        ("shoe,colour\n1,red\n", (0, 1), 0),  # one row is too few to tell
-        ("name,email\n", (0, 1), 0),
         ("id,value,key,\n1,x,a,\n", (2, 1), 1),
         ("My table,\n,\nkey,value\na,1\n", (0, 1), 3),
         ("My table\n\na,1\nb,2\n", (0, 1), 2),
@@ -98,6 +91,14 @@ def test_columns_that_are_recognised(text: str, columns: tuple[int, int], header
     found = layout_of(rows_of(text), ",")
     assert (found.key, found.value) == columns
     assert found.header_line == header_line
+
+
+@pytest.mark.parametrize("text", ["a,x\nb,y\n", "id,email\n1,a@b\n2,c@d\n", "name,email\n", "land,2024\n", ",0\na,1\n"])
+def test_a_first_row_that_may_be_a_header_needs_an_option(text: str) -> None:
+    with pytest.raises(Unreadable, match="specify --header or --no-header"):
+        layout_of(rows_of(text), ",")
+    assert [layout_of(rows_of(text), ",", header=header).header_line for header in (False, True)] == [0, 1]
+    assert layout_of(rows_of(text), ",", from_line=2).header_line == 0
 
 
 TABLE = "id,Name,e-mail\n1,Ada,a@b\n2,Bob,c@d\n"
@@ -113,10 +114,13 @@ def test_a_named_column_that_the_rows_lack(key: str, value: str) -> None:
 def test_columns_by_name_and_number() -> None:
     rows = rows_of(TABLE)
     for names in (("id", "e-mail"), ("ID", "E-Mail "), ("1", "3")):
-        assert pairs(TABLE, layout_of(rows, ",", key=names[0], value=names[1])) == [(b"1", b"a@b"), (b"2", b"c@d")]
+        assert pairs(TABLE, layout_of(rows, ",", key=names[0], value=names[1], header=True)) == [
+            (b"1", b"a@b"),
+            (b"2", b"c@d"),
+        ]
     without = layout_of(rows, ",", key="1", value="2", header=False)
     assert pairs(TABLE, without) == [(b"id", b"Name"), (b"1", b"Ada"), (b"2", b"Bob")]
-    assert pairs(TABLE, layout_of(rows, ",", key="1", value="2"), 3) == [(b"2", b"Bob")]
+    assert pairs(TABLE, layout_of(rows, ",", key="1", value="2", from_line=3), 3) == [(b"2", b"Bob")]
 
 
 @pytest.mark.parametrize(
@@ -125,7 +129,7 @@ def test_columns_by_name_and_number() -> None:
         ({}, "the table has 3 columns (id, Name, e-mail): select two by name or number"),
         ({"key": "id"}, "the table has 3 columns"),
         ({"key": "id", "value": "mail"}, "there is no column mail in the first row: id, Name, e-mail"),
-        ({"key": "1", "value": "4"}, "there is no column 4, only id, Name, e-mail"),
+        ({"key": "1", "value": "4", "header": True}, "there is no column 4, only id, Name, e-mail"),
         ({"key": "1", "value": "4", "header": False}, "there is no column 4, 3 columns without names"),
     ],
 )

@@ -20,11 +20,10 @@ from raftkv.cli.command_table import (
 )
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.files.directories import Directory
-from raftkv.cli.files.documents import form_named
 from raftkv.cli.files.encodings import check_encoding
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import FORMATS, Stated
-from raftkv.cli.files.records import Record, Unavailable, Unreadable, Unsupported
+from raftkv.cli.files.records import Incomplete, Record, Unavailable, Unreadable, Unsupported
 from raftkv.cli.files.remarks import OnRefusal, Refused, Remarks
 from raftkv.cli.files.tables import SEPARATORS
 from raftkv.cli.output.printers import note
@@ -69,6 +68,10 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
             await file.open()
         except (Unreadable, OSError) as error:
             raise unreadable(call, error, outcome) from None
+        if options.get("prune") and not (file.has_known_end or options.get("trust_end")):
+            problem = "nothing shows that the source is complete, and --prune would delete the keys that it lacks"
+            advice = "use a whole export in the default format, or pass --trust-end"
+            raise unreadable(call, Unreadable(f"{problem}: {advice}"), outcome)
         first = next(
             (Refused(each, why, True) for each in file.known if (why := each.refusal or each.oversize())), None
         )
@@ -86,28 +89,35 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
 
 def _redis(session: Session, call: Call, url: bytes, tell: Callable[[str], None]) -> RedisSource:
     _refuse_file_options(call, "Redis' keys are copied unchanged")
+    _refuse_hidden(call)
     if find_spec("redis") is None:
         advice = "install `raftkv[redis]` (see `raftkv manual install`)"
         raise LocalFailure(f"{_subject(call)}: this needs the package redis; {advice}")
     from raftkv.cli.commands.data.from_redis.source import RedisSource
 
-    return RedisSource(os.fsdecode(url), session.timeout_s(call.options), tell)
+    is_preview = bool(call.options.get("dry_run"))
+    return RedisSource(os.fsdecode(url), session.timeout_s(call.options), tell, allows_writes=is_preview)
 
 
 def _refuse_file_options(call: Call, reason: str) -> None:
-    if _stated(call) != Stated() or "from_line" in call.options:
+    if _stated(call)._replace(trusts_end=False) != Stated() or "from_line" in call.options:
         raise UsageError(
             f"{_subject(call)}: {reason}, so --format, --from-line and the other options for files don't apply"
         )
 
 
+def _refuse_hidden(call: Call) -> None:
+    if "hidden" in call.options:
+        raise UsageError(f"{_subject(call)}: --hidden applies only to a directory")
+
+
 def _source(call: Call, name: bytes, descriptor: int) -> PairFile | Directory:
     options = call.options
     if name == b"-" or not stat.S_ISDIR(os.fstat(descriptor).st_mode):
-        is_strict = bool(options.get("prune"))  # a misread file would delete every key
-        return PairFile(descriptor, _stated(call), options.get("from_line", 1), form_named(name), is_strict=is_strict)
+        _refuse_hidden(call)
+        return PairFile(descriptor, _stated(call), options.get("from_line", 1), None if name == b"-" else name)
     _refuse_file_options(call, "a directory's files are read unchanged")
-    return Directory(name)
+    return Directory(name, options.get("hidden"))
 
 
 def _stated(call: Call) -> Stated:
@@ -131,6 +141,7 @@ def _stated(call: Call) -> Stated:
         header,
         strips_spaces,
         whole_record,
+        bool(options.get("trust_end")),
     )
 
 
@@ -199,6 +210,8 @@ def _skipping(call: Call) -> str:
 def _exit_code(error: Unreadable) -> ExitCode:
     if isinstance(error, Refused) and error.is_malformed:
         return ExitCode.USAGE
+    if isinstance(error, Incomplete):
+        return ExitCode.UNHEALTHY
     if isinstance(error, Unavailable):
         return ExitCode.UNAVAILABLE
     return ExitCode.REFUSED if isinstance(error, Unsupported) else ExitCode.USAGE
@@ -218,6 +231,7 @@ def _parse_separator(text: str) -> str:
 
 
 _SPACES = ("keep", "strip")
+_HIDDEN = ("include", "skip")
 
 FILE_OPTIONS = (
     Option(
@@ -225,7 +239,7 @@ FILE_OPTIONS = (
         "input format: " + ", ".join(FORMATS),
         partial(parse_choice, choices=FORMATS),
         "FORM",
-        "auto-detected",
+        "by the file's name or content",
         variable=False,
         choices=FORMATS,
     ),
@@ -261,6 +275,15 @@ FILE_OPTIONS = (
         variable=False,
         if_empty="removes nothing from the keys",
     ),
+    Option(
+        ("--hidden",),
+        "include or skip a directory's hidden entries, which are otherwise refused",
+        partial(parse_choice, choices=_HIDDEN),
+        "HOW",
+        variable=False,
+        choices=_HIDDEN,
+    ),
+    Option(("--trust-end",), "treat a source as complete although nothing marks its end", variable=False),
     Option(("--skip-refused",), "list and skip the keys that are too large or unsupported", variable=False),
 )
 """The options that say how a source is read."""

@@ -17,7 +17,8 @@ from raftkv.cli.commands.data import exporting, sources
 from raftkv.cli.commands.data.importing import IMPORT
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.files import nested
-from raftkv.cli.files.documents import DOCUMENT_BYTES_MAX, form_named
+from raftkv.cli.files.documents import DOCUMENT_BYTES_MAX
+from raftkv.cli.files.recognition import form_named
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.cli.commands.data.transfer_rig import filled, run, stored
 from tests.cli.fakes import Shell
@@ -181,7 +182,7 @@ def test_options_for_lines_and_tables_are_refused(options: tuple[str, ...]) -> N
     assert imported(".env", b"A=1\nB=2\n", *options, code=ExitCode.USAGE) == {}
 
 
-def test_file_names_suggest_formats() -> None:
+def test_file_names_select_formats() -> None:
     names = {b"d/.env": "env", b".env.local": "env", b"a.YML.gz": "yaml", b".env.toml": "toml", b"env": None}
     assert {name: form_named(name) for name in names} == names
 
@@ -189,17 +190,16 @@ def test_file_names_suggest_formats() -> None:
 @pytest.mark.parametrize(
     ("name", "data", "pairs"),
     [
-        ("x.env", b"a\t1\n", {b"a": b"1"}),
-        ("x.env", b"A=1,2\nB=3,4\n", {b"A=1": b"2", b"B=3": b"4"}),
-        ("x.yaml", b'{"a": {"b": 1}}', {b"a": b'{"b": 1}'}),
-        ("x.toml", b"a = [1,2]\n", {b"a = [1": b"2]"}),
+        ("x.env", b"A=1,2\nB=3,4\n", {b"A": b"1,2", b"B": b"3,4"}),
+        ("x.toml", b"a = [1,2]\n", {b"a": b'["1", "2"]'}),
+        ("x.yaml", b"a: 1,2\n", {b"a": b"1,2"}),
     ],
 )
-def test_detection_takes_precedence_over_the_name(
-    name: str, data: bytes, pairs: dict[bytes, bytes], capsys: Capture
-) -> None:
+def test_the_name_decides_the_format(name: str, data: bytes, pairs: dict[bytes, bytes], capsys: Capture) -> None:
     assert imported(name, data) == pairs
-    assert f"--format {name[2:]} does that" in capsys.readouterr().err
+    assert imported("nameless", data, code=ExitCode.USAGE) == {}
+    assert imported(name, b"a\t1\n", code=ExitCode.USAGE) == {}
+    assert f"the file's name selected --format {name[2:]}" in capsys.readouterr().err
 
 
 def first_error(call: Call, name: bytes) -> str:
@@ -210,11 +210,6 @@ def first_error(call: Call, name: bytes) -> str:
     with pytest.raises(LocalFailure) as caught:
         asyncio.run(read())
     return str(caught.value)
-
-
-def test_pruning_refuses_a_file_that_contradicts_its_name() -> None:
-    Path("x.env").write_bytes(b"A=1,2\n")
-    assert "specify --format; nothing was stored" in first_error(Call(IMPORT, (b"x.env",), {"prune": True}), b"x.env")
 
 
 def test_errors_name_the_command_and_its_file() -> None:

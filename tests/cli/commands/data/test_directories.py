@@ -44,8 +44,33 @@ def imported(*options: str, code: ExitCode = ExitCode.DONE) -> dict[bytes, bytes
 
 def test_paths_are_keys_and_git_is_skipped(capsys: Capture) -> None:
     make({"a": b"\xef\xbb\xbf1\r\n", "d/.env": b"", ".git/HEAD": b"x", "d/.git": b"gitdir: x", ".gitignore": b"i"})
-    assert imported("--prefix", "p/") == {b"p/a": b"\xef\xbb\xbf1\r\n", b"p/d/.env": b"", b"p/.gitignore": b"i"}
+    assert imported("--prefix", "p/", "--hidden", "include") == {
+        b"p/a": b"\xef\xbb\xbf1\r\n",
+        b"p/d/.env": b"",
+        b"p/.gitignore": b"i",
+    }
     assert "a directory of 3 files, with their paths as keys; skipped .git" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", [".env", "d/.env", ".secrets/key", "..data"])
+def test_a_hidden_entry_needs_an_option(name: str, capsys: Capture) -> None:
+    make({"a": b"1", name: b"secret"})
+    assert imported(code=ExitCode.USAGE) == {}
+    assert "--hidden skip or --hidden include" in capsys.readouterr().err
+    assert imported("--hidden", "skip") == {b"a": b"1"}
+    assert imported("--hidden", "include") == {b"a": b"1", name.encode(): b"secret"}
+
+
+@pytest.mark.parametrize("target", [".env", ".secrets", ".secrets/key"])
+def test_a_link_does_not_publish_a_skipped_entry(target: str, capsys: Capture) -> None:
+    make({".env": b"secret", ".secrets/key": b"secret", "z": target})
+    assert imported("--hidden", "skip", code=ExitCode.USAGE) == {}
+    assert f"a symbolic link leads to the hidden {target}" in capsys.readouterr().err
+
+
+def test_a_key_of_a_kubernetes_volume_may_begin_with_a_dot() -> None:
+    make({"..2027_01/.a": b"1", "..data": "..2027_01", ".a": "..data/.a"})
+    assert (imported(), imported("--hidden", "skip")) == ({b".a": b"1"}, {})
 
 
 def test_links_within_the_directory_are_followed() -> None:
@@ -140,7 +165,7 @@ def test_an_exported_directory_imports_as_the_same_pairs() -> None:
     pairs = {b"app/" + name: name + b"\0\xff" for name in names}
     make({".git/HEAD": b"x"})
     assert run(filled({**pairs, b"other": b""}), "export", "app/", "--directory", "conf") is ExitCode.DONE
-    assert imported("--prefix", "app/") == pairs
+    assert imported("--prefix", "app/", "--hidden", "include") == pairs
     assert Path("conf/.git/HEAD").read_bytes() == b"x"
 
 

@@ -1,5 +1,6 @@
 """`Import redis://…` from a real Redis into a real cluster. Both sides are read back with Redis commands."""
 
+import re
 import shutil
 import socket
 from contextlib import ExitStack
@@ -107,7 +108,7 @@ def test_all_types_and_databases_arrive_and_a_second_run_changes_nothing(cli, so
     for counts in ("26 new, 1 replaced", "0 new, 27 replaced"):
         code, out, said = cli(f"import {url(source)}")
         assert (code, out, len(said.splitlines())) == (0, "OK\n", 2)
-        assert "27 keys in databases 0, 3; this is a copy, not replication" in said and counts in said
+        assert "27 keys in databases 0, 3\n" in said and counts in said
         assert (contents(target), contents(in_db(target, 3))) == (contents(source), contents(in_db(source, 3)))
     assert abs(target.pexpiretime(b"zset\xff\x00620") - source.pexpiretime(b"zset\xff\x00620")) < HANG_S * 1000
     assert target.xadd("empty", {"f": "v"}, "7-*") == b"7-8"
@@ -213,8 +214,6 @@ def test_a_cluster_is_read_from_all_its_primaries(cli, target, tmp_path):
 
 def test_a_preview_lists_all_that_is_refused(cli, source, target, monkeypatch):
     def as_in_redis_8(command, reply):
-        if command[0] == b"INFO":
-            return reply.replace(b"avg_ttl", b"subexpiry=1,avg_ttl")
         if command[0] == b"HPTTL":
             return [5_000 if command[1] == b"sessions" else -1]
         return b"ReJSON-RL" if command == (b"TYPE", b"document") else reply
@@ -275,12 +274,54 @@ def test_replies_are_bounded_in_size(cli, source, monkeypatch):
         *product(["hash", "list", "set", "zset", "stream"], [b"SCAN", b"TYPE", b"MEMORY"]),
     ],
 )
-def test_a_key_that_vanishes_is_skipped_with_a_warning(kind, after, cli, source, target, monkeypatch):
+def test_a_key_that_vanishes_is_skipped_and_fails_the_import(kind, after, cli, source, target, monkeypatch):
     fill(source)
     source.delete(*set(source.keys()) - {key := kind.encode() + b"\xff\x001"})
     spy(monkeypatch, lambda command, reply: (command[0] == after and source.delete(key), reply)[1])
     code, _, said = cli(f"import {url(source)}")
-    assert (code, target.keys(), "was written meanwhile" in said) == (0, [], True)
+    assert (code, target.keys(), "was written meanwhile" in said) == (5, [], True)
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "code"),
+    [(["SET k w"], 5), (["SET k w", "SAVE"], 5), (["SAVE"], 0), (["HGET h f"], 0)],
+)
+def test_a_write_during_the_copy_fails_it_even_if_it_was_saved(meanwhile, code, cli, source, monkeypatch):
+    def interfere(command, reply):
+        for line in meanwhile if command[0] == b"PTTL" else ():
+            source.execute_command(*line.split())
+        return reply
+
+    source.set("k", "v")
+    spy(monkeypatch, interfere)
+    assert cli(f"import {url(source)} --dry-run")[0] == 0
+    assert cli(f"import {url(source)}")[0] == cli(f'diff "" --file {url(source)}')[0] == code
+
+
+def test_a_replica_that_has_lost_its_primary_is_refused(cli, source, target):
+    source.set("k", "v")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        source.replicaof(*silent.getsockname())
+        code, _, said = cli(f"import {url(source)}")
+        assert (code, "REPLICAOF NO ONE" in said, target.keys()) == (5, True, [])
+        source.replicaof("NO", "ONE")
+    assert cli(f"import {url(source)}")[0] == 0
+
+
+@pytest.mark.parametrize("ignores_select", [False, True])
+def test_statistics_do_not_decide_what_is_read(ignores_select, cli, source, target, monkeypatch):
+    source.set("session", "v", px=HOUR_MS)
+    in_db(source, 5).set("five", "v")
+    monkeypatch.setattr("raftkv.cli.commands.data.from_redis.source.PROBED_DATABASES", 2)
+    spy(monkeypatch, lambda command, reply: re.sub(rb"(?m)^db\d.*", b"", reply) if command[0] == b"INFO" else reply)
+    if ignores_select:  # as Kvrocks does
+        pack = server.pack_command
+        monkeypatch.setattr(server, "pack_command", lambda words: pack((b"PING",) if words[0] == b"SELECT" else words))
+    assert cli(f"import {url(source)}")[0] == 0
+    assert contents(target) == {b"session": (b"v", True)}
+    assert in_db(target, 5).keys() == ([] if ignores_select else [b"five"])
+    target.persist("session")
+    assert cli(f'diff "" --file {url(source)}')[0] == 9
 
 
 def test_a_collection_that_shrinks_is_refused_and_not_left_incomplete(cli, source, target, monkeypatch):
@@ -294,25 +335,22 @@ def test_a_collection_that_shrinks_is_refused_and_not_left_incomplete(cli, sourc
     assert "key jobs: deleting it" in said and "key jobs: it has shrunk while it was read: stop all writers" in said
 
 
-def test_an_incomplete_key_that_then_shrinks_is_counted_as_skipped(cli, source, target, monkeypatch):
+def test_an_incomplete_key_that_then_shrinks_is_skipped(cli, source, target, monkeypatch):
     for _ in range(200):
         source.xadd("events", {"f": "v"})
     source.xgroup_create("events", "workers")
     spy(monkeypatch, lambda command, reply: (command[0] == b"XRANGE" and source.xtrim("events", 9, False), reply)[1])
     code, _, said = cli(f"import {url(source)} --skip-refused")
-    assert (code, target.keys(), "it has shrunk" in said) == (0, [], True)
-    assert said.endswith("0 pairs stored: 0 new, 0 replaced; 1 skipped (refused)\n")
+    assert (code, target.keys(), "it has shrunk" in said) == (5, [], True)
 
 
 def test_fields_may_expire_while_their_hash_is_read(cli, source, target, monkeypatch):
     def as_in_redis_8(command, reply):
         if command[0] == b"HLEN":
-            source.hdel("sessions", *range(100))
-        if command[0] == b"INFO":
-            return reply.replace(b"avg_ttl", b"subexpiry=1,avg_ttl")
+            return reply + 100
         return [5_000] if command[0] == b"HPTTL" else reply
 
-    source.hset("sessions", mapping=dict.fromkeys(range(700), "v"))
+    source.hset("sessions", mapping=dict.fromkeys(range(600), "v"))
     pack = server.pack_command
     monkeypatch.setattr(server, "pack_command", lambda words: pack((b"PING",) if words[0] == b"HPTTL" else words))
     spy(monkeypatch, as_in_redis_8)

@@ -41,7 +41,6 @@ def file_of(tmp_path: Path, data: bytes) -> Path:
         (b"\n \n\r\n", {}),
         (b"a\t1\n\nb\t2\n  \n", {b"a": b"1", b"b": b"2"}),
         (b"a\t1\r\nb\t2\r\n", {b"a": b"1", b"b": b"2"}),
-        (b"a\t1\nb\t2", {b"a": b"1", b"b": b"2"}),
         (b"\xef\xbb\xbfa\t1\n", {b"a": b"1"}),
         (b'\xef\xbb\xbf{"key": "a", "value": "1"}\r\n', {b"a": b"1"}),
         (b"a\t1\na\t2\na\t3\n", {b"a": b"3"}),
@@ -111,8 +110,8 @@ def test_a_malformed_line_stops_the_import(
 @pytest.mark.parametrize(
     ("first", "why"),
     [
-        (b"just text", 'there is no tab between key and value in "just text"'),
-        (b'{"key": "a"', "invalid JSON: Expecting ',' delimiter"),
+        (b"just text", "no file name selects a format: specify --format, such as --format csv for a table"),
+        (b'{"key": "a"', "line 1: invalid JSON: Expecting ',' delimiter"),
     ],
 )
 def test_the_first_line_determines_the_format(
@@ -120,7 +119,7 @@ def test_the_first_line_determines_the_format(
 ) -> None:
     path = file_of(tmp_path, first + b"\n")
     assert run(Shell(), "import", path) is ExitCode.USAGE
-    assert capsys.readouterr().err == f"raftkv-kv: Import pairs: line 1: {why}; nothing was stored\n"
+    assert capsys.readouterr().err == f"raftkv-kv: Import pairs: {why}; nothing was stored\n"
 
 
 def test_import_reports_the_format_and_a_summary(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -260,7 +259,7 @@ def test_only_a_one_shot_command_imports_standard_input(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shell = Shell()
-    with file_of(tmp_path, b"a\t1\nb\t2").open("rb") as file:
+    with file_of(tmp_path, b"a\t1\nb\t2\n").open("rb") as file:
         monkeypatch.setattr(sources, "STDIN", file.fileno())
         assert run(shell, "import", "-") is ExitCode.DONE
         os.fstat(file.fileno())  # Import must not close standard input
@@ -281,11 +280,11 @@ def test_a_pipe_is_imported_as_data_arrives(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(sources, "STDIN", read_end)
 
     async def dialogue() -> ExitCode:
-        running = asyncio.get_running_loop().create_task(one(shell, "import", "-"))
+        running = asyncio.get_running_loop().create_task(one(shell, "import", "-", "--format", "tsv"))
         os.write(write_end, b"a\t1\nb")
         while b"a" not in shell.fakes.kv_client.data:
             await asyncio.sleep(0.001)
-        os.write(write_end, b"\t2\nc\t3")
+        os.write(write_end, b"\t2\nc\t3\n")
         os.close(write_end)
         return await running
 
@@ -300,7 +299,7 @@ def test_records_from_a_slow_pipe_are_stored_before_it_ends(monkeypatch: pytest.
     monkeypatch.setattr(sources, "STDIN", read_end)
 
     async def dialogue() -> ExitCode:
-        running = asyncio.get_running_loop().create_task(one(shell, "import", "-"))
+        running = asyncio.get_running_loop().create_task(one(shell, "import", "-", "--format", "tsv"))
         for number in range(100):
             os.write(write_end, b"k%d\t1\n" % number)
             await asyncio.sleep(0.05)
@@ -323,7 +322,7 @@ def test_a_failed_write_stops_the_import_while_the_pipe_is_idle(
     read_end, write_end = os.pipe()
     monkeypatch.setattr(sources, "STDIN", read_end)
     os.write(write_end, b"a\t1\nb\t2\n")
-    assert run(shell, "import", "-") is ExitCode.REFUSED
+    assert run(shell, "import", "-", "--format", "tsv") is ExitCode.REFUSED
     assert "line 2: key b: the server is busy: queue; try again later; lines up to 1 are" in capsys.readouterr().err
     os.close(write_end)
     os.close(read_end)
@@ -381,14 +380,15 @@ def test_memory_does_not_grow_with_the_decompressed_size(kind: str, tmp_path: Pa
 
 
 @pytest.mark.long
-def test_format_detection_uses_the_end_of_a_long_file(
+def test_a_late_ambiguous_line_stops_a_file_and_a_pipe_alike(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shell, path = Shell(), file_of(tmp_path, b"dir\\temp\t1\n" + LONG + b"z\t\\x0a\n")
-    assert run(shell, "import", path) is ExitCode.DONE
-    assert (stored(shell)[b"dir\\temp"], stored(shell)[b"z"]) == (b"1", b"\n")
-    assert run_on_pipe(Shell(), path, monkeypatch) is ExitCode.USAGE
-    assert capsys.readouterr().err.endswith("stored as tsv and may be wrong: check them, and start again\n")
+    shell, piped, path = Shell(), Shell(), file_of(tmp_path, LONG + b"z\tdir\\temp\n")
+    assert run(shell, "import", path) is run_on_pipe(piped, path, monkeypatch) is ExitCode.USAGE
+    assert capsys.readouterr().err.count("line 301: the backslashes in dir\\temp are ambiguous") == 2
+    assert (stored(shell), len(stored(shell))) == (stored(piped), 300)
+    assert run(shell, "import", path, "--format", "scan", "--from-line", "301") is ExitCode.DONE
+    assert stored(shell)[b"z"] == b"dir\\temp"
 
 
 @pytest.mark.long
@@ -398,9 +398,10 @@ def test_a_truncated_export_stores_no_truncated_value(tmp_path: Path, capsys: py
             shell = Shell()
             run(shell, "import", file_of(tmp_path, text[:size]))
             assert stored(shell) in ({}, {b"k": b"2500"})
-    assert "line 2: the export is truncated" in capsys.readouterr().err
-    assert run(Shell(), "import", file_of(tmp_path, b"a\t1\nk\t25")) is ExitCode.DONE  # as `printf` writes a tsv
-    assert "line 2: no trailing newline: if the file was truncated" in capsys.readouterr().err
+    assert "line 2: the file may be truncated" in capsys.readouterr().err
+    shell, path = Shell(), file_of(tmp_path, b"a\t1\nk\t25")
+    assert (run(shell, "import", path, "--format", "tsv"), stored(shell).get(b"k")) == (ExitCode.USAGE, None)
+    assert (run(shell, "import", path, "--trust-end"), stored(shell)[b"k"]) == (ExitCode.DONE, b"25")
 
 
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])
@@ -425,6 +426,7 @@ def test_a_truncated_export_stores_no_truncated_value(tmp_path: Path, capsys: py
 def test_skipped_records_are_reported_with_their_lines(
     data: bytes, notes: list[str], options: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    options += ("--format", "csv") if data.startswith(b"Title") else ()
     assert run(Shell(), "import", file_of(tmp_path, data), *options) is ExitCode.DONE
     said = capsys.readouterr().err
     assert [note for note in notes if note not in said] == []

@@ -52,7 +52,7 @@ def test_record_that_would_lose_data_is_refused(load, data: bytes, options: str,
     assert (code, pairs) == (2, {}) and error in said
 
 
-@pytest.mark.parametrize("data", [b"a\t1\n", b"a,1\n", b'{"a": 1}', b'[{"key": "a", "flags": 0, "value": "MQ=="}]'])
+@pytest.mark.parametrize("data", [b"a\t1\n", b"key,value\na,1\n", b'{"a": 1}', b'[{"key": "a", "value": "1"}]'])
 def test_prefix_applies_to_any_format(load, data: bytes) -> None:
     assert load(data, "--prefix p/")[:2] == (0, {"p/a": "1"})
     assert load(data, "--prefix p/ --dry-run")[2].startswith("p/a\t1\n")

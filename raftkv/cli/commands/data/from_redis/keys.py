@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, TypeVar
 
-from raftkv.cli.commands.data.from_redis.server import CHANGING, Command, MayFail, Server
+from raftkv.cli.commands.data.from_redis.server import CHANGING, Command, MayBeUnknown, MayFail, Server
 from raftkv.cli.files.json_collections import id_of, id_text
 from raftkv.cli.files.records import Part, Record, too_large
 from raftkv.cli.output.results import count
@@ -33,8 +32,6 @@ OBJECT_BYTES = 64
 _SHORT_END = b"%d" % (SHORT_BYTES - 1)
 _KINDS = {name.encode(): kind for kind, name in enumerate(TYPE_NAMES)}
 _LENGTHS = {HASH: b"HLEN", LIST: b"LLEN", SET: b"SCARD", SORTED_SET: b"ZCARD", STREAM: b"XLEN"}
-_FIELD_TTLS = re.compile(rb"(?:subexpiry|keys_with_volatile_items)=[1-9]")
-"""How the keyspace section of INFO counts the hashes with TTLs on fields, in Redis and in Valkey."""
 _HYPERLOGLOG = "a HyperLogLog is copied as a string, but PFADD and PFCOUNT are not supported"
 
 
@@ -113,7 +110,6 @@ class Database:
         self._server = server
         self._number = number
         self._prefix = PREFIXES[number] if number < DATABASES else b""
-        self._has_field_ttls = False
         self._expires_ms: dict[bytes, int] = {}
         """The expiry times of the current keys that have one; 0 if a key is gone."""
 
@@ -123,12 +119,9 @@ class Database:
         while cursor != b"0":
             scan = (b"SCAN", cursor or 0, b"COUNT", SCAN_KEYS)
             # The second scan only saves a TYPE for each string. Redis before 6 refuses it.
-            commands = [scan, MayFail((*scan, b"TYPE", b"string")), (b"INFO", b"keyspace")]
-            (cursor, names), typed, keyspace = await self._server.ask(commands)
+            (cursor, names), typed = await self._server.ask([scan, MayFail((*scan, b"TYPE", b"string"))])
             self.position += len(names)
-            counts = b"".join(re.findall(rb"(?m)^db%d:.*" % self._number, keyspace))
-            self._has_field_ttls = _FIELD_TTLS.search(counts) is not None
-            await self._read_expiry([] if b",expires=0" in counts else names)
+            await self._read_expiry(names)
             kinds, others = await self._kinds(names, typed[1] if typed else [])
             yield others
             async for records in self._strings([name for name, kind in kinds.items() if not kind]):
@@ -202,13 +195,13 @@ class Database:
         """Return the next record of each collection, or none if a scan's page is empty."""
         replies = zip(group, await self._server.ask([each.next_read() for each in group]), strict=True)
         parts = {each: each.take(reply) for each, reply in replies}
-        if self._has_field_ttls:
+        if b"HPTTL" not in self._server.unknown:
             await self._check_field_ttls({each: part for each, (part, _) in parts.items() if part.kind == HASH})
         pages = []
         for each, (part, size_bytes) in parts.items():
             if not part.length and part.last_id is None:
                 pages.append([self._vanished(each.name)])
-            elif part.offset and each.has_shrunk and not (part.kind == HASH and self._has_field_ttls):
+            elif part.offset and each.has_shrunk and not (part.kind == HASH and each.refusal):  # fields expire
                 pages.append([self._record(each.name, None, f"it has shrunk while it was read: {CHANGING}", part)])
             else:
                 record = self._record(each.name, b"", each.refusal, part, size_bytes)
@@ -217,7 +210,9 @@ class Database:
 
     async def _check_field_ttls(self, parts: dict[_Collection, Part]) -> None:
         fields = {each: [field for field, _ in part.elements] for each, part in parts.items() if part.elements}
-        commands = [(b"HPTTL", each.name, b"FIELDS", len(names), *names) for each, names in fields.items()]
+        commands = [
+            MayBeUnknown((b"HPTTL", each.name, b"FIELDS", len(names), *names)) for each, names in fields.items()
+        ]
         for each, ttls in zip(fields, await self._server.ask(commands), strict=True):
             if any(ttl_ms >= 0 for ttl_ms in ttls or ()):
                 each.refusal = "some of its fields have TTLs, which RaftKV doesn't support"

@@ -28,6 +28,10 @@ class MayFail(tuple[Any, ...]):
     """A command that a server may lack, or that a provider may have disabled."""
 
 
+class MayBeUnknown(tuple[Any, ...]):
+    """A command for a feature that older servers lack. Any other error is a failure."""
+
+
 class Url(NamedTuple):
     """`database` is None for all databases, and `tls` is None without TLS."""
 
@@ -70,10 +74,11 @@ def parse_url(text: str) -> Url:
 
 
 class Server:
-    """Connects at the first request, and again after `close`."""
+    """Connects at the first request, and again after `close`. `unknown` has the commands that it turned out to lack."""
 
     def __init__(self, url: Url, timeout_s: float) -> None:
         self.address = format_address(url.host, url.port)
+        self.unknown: set[bytes] = set()
         self._timeout_s = timeout_s
         self._is_tls = url.tls is not None
         self._connection = (SSLConnection if self._is_tls else Connection)(
@@ -92,7 +97,7 @@ class Server:
         await self._connection.disconnect(nowait=True)
 
     async def ask(self, commands: Sequence[Command]) -> list[Any]:
-        """Return the replies; None for a key that has vanished, and for a `MayFail` command that fails."""
+        """Return the replies; None for a key that has vanished, and for a command that may fail and does."""
         replies: list[Any] = []
         read = self._connection.read_response
         try:
@@ -103,7 +108,9 @@ class Server:
                     try:
                         replies.append(await read())
                     except exceptions.ResponseError as error:
-                        if type(command) is not MayFail and "no such key" not in str(error):
+                        if type(command) is MayBeUnknown and "unknown command" in str(error).lower():
+                            self.unknown.add(command[0])
+                        elif type(command) is not MayFail and "no such key" not in str(error):
                             raise
                         replies.append(None)
         except TimeoutError:
@@ -114,8 +121,8 @@ class Server:
         return replies
 
     async def info(self) -> dict[str, str]:
-        (text,) = await self.ask([(b"INFO",)])
-        lines = text.decode(errors="replace").splitlines() if type(text) is bytes else ()
+        texts = await self.ask([(b"INFO",), MayFail((b"INFO", b"commandstats"))])
+        lines = b"\n".join(text for text in texts if type(text) is bytes).decode(errors="replace").splitlines()
         return {name: value for name, _, value in (line.partition(":") for line in lines)}
 
     def _failure(self, error: Exception) -> Unreadable:
