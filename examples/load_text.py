@@ -102,8 +102,8 @@ def quoted(data: bytes) -> bytes:
 
 
 def put_line(key: bytes, value: bytes) -> bytes:
-    """The script's line for one pair; a value that begins with @ would be a file's name."""
-    return b"Put " + quoted(key) + b" " + quoted(b"@" + value if value.startswith(b"@") else value) + b"\n"
+    """The script's line for one pair."""
+    return b"Put -- " + quoted(key) + b" " + quoted(value) + b"\n"
 
 
 def load(command: list[str], pairs: Pairs, pipeline: int) -> None:

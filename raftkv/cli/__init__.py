@@ -12,7 +12,7 @@ From arguments to an exit code:
     calls          executes a parsed command, in all three modes
     session        settings and connections shared by a program's commands
     confirmation   confirmation prompts for destructive commands
-    slips          warnings and refusals for input that is probably a mistake
+    slips          refuses input that is probably a mistake
     interrupts     SIGINT and SIGTERM handling
     jobs/          runs and supervises the command of lock, elect, keep and watch
     output/        result types, output formats, and writing to standard output

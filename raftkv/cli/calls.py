@@ -48,49 +48,76 @@ async def run_call(session: Session, call: Call) -> Result:
 
 
 def with_values(call: Call, *, on_a_line: bool) -> Call:
-    """Return the call with each value `-` replaced by standard input, and each value `@FILE` by the file's content.
+    """Return the call with the values that it takes from files or from standard input. Raises UsageError.
 
-    `@@…` stands for a value that begins with @. On a line of a script or the shell a bare `-` is an error, because
-    standard input is where the line came from; in quotes it is a dash. Raises UsageError.
+    Text must never name a file by accident. A line of a script or the shell shows which words are quoted, so an
+    unquoted `@FILE` reads a file there. On the command line the quotes are gone, so only `--file` does.
     """
-    arguments = call.command.arguments[: len(call.words)]
-    if not any(argument.is_value for argument in arguments):
+    if not any(argument.is_value for argument in call.command.arguments):
         return call
-    words = list(call.words)
-    from_stdin = [i for i, argument in enumerate(arguments) if argument.is_value and words[i] == b"-"]
-    for position, argument in enumerate(arguments):
-        if argument.is_value:
-            words[position] = _value(words[position])
-    if on_a_line and any(not call.quoted[i] for i in from_stdin):
+    _refuse_former_forms(call, on_a_line)
+    name, words, path = call.command.name, list(call.words), call.options.get("file")
+    special = [
+        position
+        for position, (argument, _) in enumerate(call.arguments())
+        if argument.is_value and not call.is_literal(position) and not call.quoted[position]
+    ]
+    from_stdin = [position for position in special if words[position] == b"-"]
+    for position in special:
+        if words[position].startswith(b"@"):
+            words[position] = _at_value(call, words[position], on_a_line)
+    if path is not None:
+        from_stdin += [len(words)] * (path == "-")
+        words.append(b"" if path == "-" else _read_file(path))
+    if from_stdin and on_a_line:
         raise UsageError(
-            f"{call.command.name}: the value - can't read standard input in a script or the shell; "
+            f"{name}: the value - can't read standard input in a script or the shell; "
             'write "-" in quotes for a literal dash'
         )
-    if from_stdin and not on_a_line:
+    if from_stdin:
         if len(from_stdin) > 1:
-            raise UsageError(f"{call.command.name}: only one value can be read from standard input")
+            raise UsageError(f"{name}: only one value can be read from standard input")
         if sys.stdin is None:
-            raise UsageError(f"{call.command.name}: can't read the value -: standard input is closed")
+            raise UsageError(f"{name}: can't read the value -: standard input is closed")
         words[from_stdin[0]] = sys.stdin.buffer.read(_value_bytes_max() + 1)  # one more than allowed, as for a file
-    return replace(call, words=tuple(words))
+    return replace(call, words=tuple(words), quoted=(*call.quoted, *[True] * (path is not None)))
 
 
-def _value(word: bytes) -> bytes:
-    if word.startswith(b"@@"):
-        return word[1:]
-    if not word.startswith(b"@"):
-        return word
+def _refuse_former_forms(call: Call, on_a_line: bool) -> None:
+    """Raise UsageError for two forms that the manual of 0.6.0 recommended. Taken literally, they corrupt values."""
+    for position, (argument, word) in enumerate(call.arguments()):
+        if argument.is_value and word.startswith(b"@@") and call.quoted[position] and not call.is_literal(position):
+            raise UsageError(
+                f"{call.command.name}: a quoted value is literal, so write one @ instead of @@; if both are meant, "
+                "put -- before the value"
+            )
+    value, is_update = call.words[-1], call.options.keys() >= {"if_version", "keep_ttl"} and len(call.words) > 1
+    if is_update and not on_a_line and call.literal and value[:2] == b"@/" and os.path.isfile(value[1:]):  # noqa: PTH113
+        raise UsageError(
+            f"{call.command.name}: after --, @FILE doesn't read a file; write --file PATH before the --, or pass the "
+            "text itself on standard input, with --file -"
+        )
+
+
+def _at_value(call: Call, word: bytes, on_a_line: bool) -> bytes:
+    if on_a_line:
+        return word[1:] if word.startswith(b"@@") else _read_file(os.fsdecode(word[1:]), "; quote a literal @ value")
+    literal = "pass it on standard input, as -" if call.command.takes_program else "put -- before the value"
+    raise UsageError(
+        f"{call.command.name}: a value that begins with @ is ambiguous; to read a file, use --file PATH; "
+        f"to store the text itself, {literal}"
+    )
+
+
+def _read_file(path: str, advice: str = "") -> bytes:
     from pathlib import Path
 
-    name = word[1:]
     try:
-        path = os.fsdecode(name)  # no Unix shell expands a ~ after the @
         with Path(path if os.path.lexists(path) else os.path.expanduser(path)).open("rb") as file:  # noqa: PTH111
             return file.read(_value_bytes_max() + 1)  # one more than allowed: the refusal is the SDK's
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        shown = show_word(name)
-        raise UsageError(f"can't read the value from file {shown}: {reason}; write @@ for a literal @") from None
+        raise UsageError(f"can't read the value from file {show_word(os.fsencode(path))}: {reason}{advice}") from None
 
 
 def _value_bytes_max() -> int:

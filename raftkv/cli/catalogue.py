@@ -125,14 +125,13 @@ def _table_options(options: tuple[Option, ...]) -> tuple[OptionRow, ...]:
 def _words(argument: Argument) -> tuple[str, ...]:
     """Return what completion may offer for an argument: its fixed words, or one kind of word, such as FILE.
 
-    The tuple is empty if the argument may be anything, or if only a server could tell. The kind `@` is a value, which
-    may come from a file.
+    The tuple is empty if the argument may be anything, or if only a server could tell.
     """
     if argument.completes in _KINDS:
         return (_KINDS[argument.completes],)
     if argument.completes == "permissions":
         return tuple(BY_NAME)
-    return ("@",) if argument.is_value else tuple(choice.lower() for choice in argument.choices)
+    return tuple(choice.lower() for choice in argument.choices)
 
 
 _KINDS = {"files": FILE, "commands": COMMAND}

@@ -10,12 +10,15 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
+from raftkv.cli.commands.databases import in_database
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import OK, Forms
+from raftkv.cli.slips import refuse_shell_syntax, refuse_slips
 from raftkv.cli.words import JSON_HINT, SHELL_SYNTAX, Word, begins_json, show_word
 from raftkv.protocol.durations import parse_lifetime
 
@@ -29,10 +32,10 @@ PROGRAM_USAGE = "[-- COMMAND …]"
 class Argument(Struct, frozen=True):
     """One argument of a command: one word, or several if `many`.
 
-    `is_value`: the word is a value, which may also come from a file (`@FILE`) or from standard input (`-`).
+    `is_value`: the word is a value, which may also come from a file or from standard input (`calls.with_values`).
     `completes` says what a shell offers for it: keys, gids, departed groups, shards, txids, files, commands, places
     of replicas, waiting daemons, nodes, users, permissions, contexts, or line (a whole command).
-    If there are `choices`, it must be one of them.
+    If there are `choices`, it must be one of them. `if_empty` is as in `Option`.
     `is_destructive`: a stray word here loses data, so scripts and the shell refuse one that looks like shell syntax.
     """
 
@@ -43,6 +46,7 @@ class Argument(Struct, frozen=True):
     completes: str = ""
     choices: tuple[str, ...] = ()
     is_destructive: bool = False
+    if_empty: str = ""
 
     @property
     def usage(self) -> str:
@@ -66,11 +70,10 @@ class Option(Struct, frozen=True):
     variable: bool = True  # an environment variable can set it; False where it only makes sense for one command
     choices: tuple[str, ...] = ()  # the only texts that it takes; empty if it takes others, too
     danger: str = ""  # what data is lost, for the question to the user; empty if none is
-    needs_yes: bool = True  # despite its `danger`, a script can use it without --yes if this is False
     preview: Handler | None = None  # says what exactly is lost, before the question; returns Done if nothing is
     forms: Forms | None = None  # how the result looks with this option; None: as without it
-    if_empty: str = ""  # what an empty value does, for a warning if the command writes
-    completes: str = ""  # "keys" if the shell offers keys for its value
+    if_empty: str = ""  # a command that writes refuses an empty value; this says what it "would" do, and the fix
+    completes: str = ""  # "keys" if its value is a key or prefix: the shell offers keys, and --db applies to it
     many: bool = False  # it may be given several times, and its value is a tuple; no variable can set it
 
     @property
@@ -91,6 +94,9 @@ class Option(Struct, frozen=True):
         return f"{names} {self.metavar}" if self.parse else names
 
 
+VALUE_FILE = Option(("--file",), "read the value from PATH, instead of the last argument", str, "PATH", variable=False)
+
+
 class Call(Struct, frozen=True):
     """A command as the user called it: with its arguments (`words`), and the values of its options by key."""
 
@@ -99,11 +105,25 @@ class Call(Struct, frozen=True):
     options: Mapping[str, Any]
     quoted: tuple[bool, ...] = ()  # for each of the words whether it stood in quotes
     program: tuple[bytes, ...] = ()  # the program after `--` and its arguments, if the command takes one
-    repeated: tuple[str, ...] = ()  # the keys of the options that were given different values
+    literal: int = 0  # how many of the last words stood after `--`
 
     def __str__(self) -> str:
         """Return the command's name and its first argument, such as `Get greeting`, for messages."""
         return " ".join([self.command.name, *(show_word(word) for word in self.words[:1])])
+
+    def arguments(self) -> Iterator[tuple[Argument, bytes]]:
+        """Yield each word with the argument that it belongs to."""
+        declared = self.command.arguments
+        return ((declared[min(position, len(declared) - 1)], word) for position, word in enumerate(self.words))
+
+    def values_of(self, option: Option) -> tuple[Any, ...]:
+        """Return the values that the option was given: none, one, or several if it is `many`."""
+        value = self.options.get(option.key)
+        return () if value is None else value if option.many else (value,)
+
+    def is_literal(self, position: int) -> bool:
+        """Whether a word stood after `--`, where it means nothing but its own bytes."""
+        return position >= len(self.words) - self.literal
 
     @property
     def forms(self) -> Forms:
@@ -224,9 +244,14 @@ class Command(Struct, frozen=True):
         return " ".join([self.name, *(argument.usage for argument in self.arguments)])
 
     @property
+    def typical_options(self) -> list[Option]:
+        """The options for usage lines and hints, which leave out those that all keys or all values take."""
+        return [option for option in self.options if option not in (DATABASE, VALUE_FILE)]
+
+    @property
     def usage(self) -> str:
-        """The usage line, such as `Get KEY [--for-update]`. It leaves out the options that every command has."""
-        options = [f"[{option.usage.split(', ')[-1]}]" for option in self.options]
+        """The usage line, such as `Get KEY [--for-update]`."""
+        options = [f"[{option.usage.split(', ')[-1]}]" for option in self.typical_options]
         return " ".join([self.synopsis, *options, *([PROGRAM_USAGE] if self.takes_program else [])])
 
     @property
@@ -321,16 +346,21 @@ class Parsed(Struct, frozen=True):
     options: dict[str, Any]
     quoted: tuple[bool, ...] = ()
     program: tuple[bytes, ...] = ()
-    repeated: tuple[str, ...] = ()
+    literal: int = 0
 
     def call(self) -> Call:
         """Return the command with its arguments and options as a `Call`, which can be executed.
 
-        `command` must not be None. Raises UsageError if there are too few or too many arguments.
+        `command` must not be None. Raises UsageError if there are too few or too many arguments, or for a slip.
         """
         assert self.command is not None
-        self.command.check_arity(self.words)
-        return Call(self.command, self.words, self.options, self.quoted, self.program, self.repeated)
+        words, has_file = self.words, VALUE_FILE in self.command.options and "file" in self.options
+        if has_file and len(words) >= len(self.command.arguments):
+            raise UsageError(f"{self.command.name} takes {self.command.arguments[-1].name} or --file, not both")
+        self.command.check_arity((*words, b"") if has_file else words)
+        call = Call(self.command, words, self.options, self.quoted, self.program, self.literal)
+        refuse_slips(call)
+        return in_database(call)
 
 
 def parse(
@@ -356,25 +386,27 @@ def parse(
     plain: list[Word] = []
     given: dict[str, tuple[Option, str, str | None]] = {}  # as typed: what a value means depends on the command
     program: list[Word] | None = None
-    repeated: list[str] = []
+    repeated = ""
     texts: dict[str, list[str | None]] = {}
-    swallowed = ""
-    has_options = True
+    swallowed, joined_file = "", False
+    literal_from: int | None = None
     rest = iter(words)
     for word in rest:
         if word == Word(b"--") and plain and _takes_program(table, plain[0].data, in_transaction):
             program = list(rest)
             break
-        if word.quoted or not has_options or not looks_like_option(word.data):
+        if word.quoted or literal_from is not None or not looks_like_option(word.data):
             plain.append(word)
             continue
         if word.data == b"--":
-            has_options = False
+            literal_from = max(len(plain), 1)
             continue
         named = table.find(plain[0].data) if plain else None
         name, option, text = _option(table, named, known, word.data)
         if option.program_only and on_a_line:
             raise UsageError(f"{name} is allowed only on the command line of {table.program}, not in a script or shell")
+        if name == "--file" and text is not None:
+            joined_file = True
         if option.parse is not None and text is None:
             following = next(rest, None)
             if following is None:
@@ -383,16 +415,20 @@ def parse(
             if not following.quoted and text.startswith("--") and text.partition("=")[0] in known:
                 swallowed = f"{name} needs a value before {text}; if that is the value, write {name}={text}"
         texts.setdefault(option.key, []).append(text)
-        if not option.many and given.get(option.key, (option, name, text)) != (option, name, text):
-            repeated.append(option.key)
+        if not option.many and option not in table.options and len(set(texts[option.key])) > 1:
+            repeated = f"{name} is given more than once; specify it once, and run one command for each value"
         given[option.key] = (option, name, text)
     command_row = table.find(plain[0].data) if plain else None
     if swallowed and command_row is not None and command_row.writes:  # as in `--prefix $UNSET --dry-run`
         raise UsageError(swallowed)
+    if repeated:
+        raise UsageError(repeated)
+    if joined_file and command_row is not None and VALUE_FILE in command_row.options:  # it may be a visitor's text
+        raise UsageError("write --file PATH as two arguments; if --file=… is a key or a value, put -- before it")
     if "version" in given and command_row is not None and (command_row.writes or plain[1:]):
         raise _foreign_option(table, command_row, "--version")  # it would print the version, and skip the command
     if on_a_line and command_row is not None and command_row.is_destructive:
-        _refuse_shell_syntax(command_row, plain[1:])
+        refuse_shell_syntax(command_row, plain[1:])
     if command_row is not None and program is not None:
         _check_program(command_row, program, on_a_line)
     options: dict[str, Any] = {}
@@ -415,7 +451,7 @@ def parse(
         {key: value for key, value in options.items() if value is not False},  # --flag=no is the same as no flag
         tuple(word.quoted for word in words_after),
         tuple(word.data for word in program or ()),
-        tuple(repeated),
+        0 if literal_from is None else max(len(plain) - literal_from, 0),
     )
 
 
@@ -436,22 +472,6 @@ def _check_program(command: Command, program: Sequence[Word], on_a_line: bool) -
         if on_a_line and not quoted and (SHELL_SYNTAX.match(data) or data in (b"<", b"&", b"&&")):
             advice = "quote it, or use sh -c '…'"
             raise UsageError(f"{command.name}: no shell runs the command, so {show_word(data)} has no effect; {advice}")
-
-
-def _refuse_shell_syntax(command: Command, arguments: Iterable[Word]) -> None:
-    """Raise UsageError if an unquoted argument looks like a comment, a redirection or a pipe."""
-    for data, quoted in arguments:
-        if not quoted and (syntax := SHELL_SYNTAX.match(data)):
-            meaning = _MEANINGS[syntax[0].lstrip(b"&0123456789")]
-            raise UsageError(f"{command.name}: {meaning}; if {show_word(data)} is a key, quote it; nothing was changed")
-
-
-_MEANINGS = {
-    b"#": "# starts a comment only at the beginning of a line",
-    b">": "> does not redirect output here",
-    b"|": "| is not a pipe in a script",
-    b"||": "|| does not join commands here",
-}
 
 
 def looks_like_option(data: bytes) -> bool:
@@ -550,3 +570,9 @@ def parse_count(text: str, least: int = 1, most: int = 1 << 62) -> int:
         shown = text if len(text) <= 40 else f"{text[:40]}…"
         raise ValueError(f"{shown} is out of range: it must be between {least} and {most}")
     return int(text)
+
+
+DATABASE = Option(
+    ("--db",), "keys and prefixes are those of Redis database N", partial(parse_count, least=0), "N", variable=False
+)
+"""`commands/index.py` adds this to every command that takes a key or a prefix."""

@@ -39,7 +39,7 @@ _raftkv_files() {
     for path in "$1"*; do
         [[ -d $path ]] && path+=/
         [[ $path == */ || $2 != DIR && (-e $path || -L $path) ]] || continue
-        [[ $path == [-@~]* ]] && path=./$path
+        [[ $path == [-~]* ]] && path=./$path
         found+=("$path")
     done
     [[ ${#found[@]} == 1 && $found == */ ]] && compopt -o nospace
@@ -86,11 +86,6 @@ _raftkv() {
             [[ $kind == DIR ]] && compopt -o dirnames || compopt -o default
         fi
         ;;
-    @)
-        [[ $cur == '@~/'* ]] && cur=@$HOME${cur:2}
-        [[ $cur =~ ^@\$([A-Z_]+)(/.*) && ${!BASH_REMATCH[1]} ]] && cur=@${!BASH_REMATCH[1]}${BASH_REMATCH[2]}
-        [[ $cur == @* && $cur != @@* ]] && before=@ && _raftkv_files "${cur:1}"
-        ;;
     *) mapfile -t found < <(compgen -W "$kind" -- "$cur") ;;
     esac
     COMPREPLY=()
@@ -98,9 +93,9 @@ _raftkv() {
         word=$before$word
         word=${word#"$kept"}
         # readline quotes $ and ` only in the name of an existing file, which a part of an argument is not.
-        if [[ $word && ! $quote && ($kind == @ || $kept != "$before") ]]; then
+        if [[ $word && ! $quote && $kept != "$before" ]]; then
             printf -v word %q "$word"
-        elif [[ $kind == FILE || $kind == DIR || $kind == @ ]]; then
+        elif [[ $kind == FILE || $kind == DIR ]]; then
             compopt -o filenames
         fi
         COMPREPLY+=("$word")

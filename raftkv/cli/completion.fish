@@ -32,19 +32,19 @@ function __raftkv_is
     end
 end
 
-# The files for the current argument, after a mark such as the @ of a value. Each ends with a NUL.
-function __raftkv_files -a mark
+# The files for the current argument. Each ends with a NUL.
+function __raftkv_files
     set -l typed (commandline -ct | string replace -r -- '^--[^=]*=' '')
-    if string match -qr -- "^$mark"'(?<expanded>(~|\$)\w*/.*)' "$typed"
-        printf '%s\0' "$mark"(complete -C "__raftkv_none $expanded")
+    if string match -qr -- '^(?<expanded>(~|\$)\w*/.*)' "$typed"
+        printf '%s\0' (complete -C "__raftkv_none $expanded")
         return
     end
     set -l token (string unescape -- $typed | string collect)
-    string match -qr -- "(?s)^$mark(?<folder>.*/|)(?<dot>\.?)" "$token"; or return
+    string match -qr -- "(?s)^(?<folder>.*/|)(?<dot>\.?)" "$token"; or return
     for path in "$folder$dot"*
         test -d $path; and set path $path/
-        string match -qr -- '^[-@~]' $path; and set path $PWD/$path # fish hides what begins with a dot
-        printf '%s\0' "$mark$path"
+        string match -qr -- '^[-~]' $path; and set path $PWD/$path # fish hides what begins with a dot
+        printf '%s\0' "$path"
     end
 end
 

@@ -142,7 +142,6 @@ def _fish_value(words: str) -> str:
     kinds = {
         FILE: " -x -a '(__raftkv_files | string split0)'",
         DIRECTORY: " -x -a '(__fish_complete_directories)'",
-        "@": " -a '(__raftkv_files @ | string split0)'",
     }
     return kinds.get(words) or (f" -x -a {_fish_quoted(words)}" if words else " -x")
 

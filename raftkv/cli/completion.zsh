@@ -9,11 +9,11 @@ _raftkv_row() {
     esac
 }
 
-# Like _files, but puts ./ before a name that would be taken for an option or an escaped @.
+# Like _files, but puts ./ before a name that would be taken for an option.
 _raftkv_files() {
-    local -a special=([-@]*(N))
+    local -a special=(-*(N))
     [[ $PREFIX != */* ]] && compadd -f -P ./ -a special
-    [[ $PREFIX == [-@]* && $PREFIX != */* ]] || _files -F '([-@]*)'
+    [[ $PREFIX == -* && $PREFIX != */* ]] || _files -F '(-*)'
 }
 
 _raftkv() {
@@ -54,7 +54,6 @@ _raftkv() {
     case $kind in
     FILE) _raftkv_files ;;
     DIR) _files -/ ;;
-    @) compset -P @ && _raftkv_files ;;
     *) kinds=(${=kind}) && compadd -a kinds ;;
     esac
 }

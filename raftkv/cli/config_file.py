@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.client.settings import DAEMON, BadSettings, SettingsFile, read_file
+from raftkv.client.settings import DAEMON, BadSettings, SettingsFile, context_name, read_file
 
 DAEMONS = ("node", "controller", "shardkv", "coordinator")
 _PARAMETERS = {
@@ -24,6 +24,14 @@ def load(environment: Mapping[str, str]) -> SettingsFile:
     """Read the configuration file. Without a file the settings are empty. Raises UsageError if it can't be used."""
     try:
         return read_file(environment)
+    except BadSettings as error:
+        raise UsageError(str(error)) from None
+
+
+def selected_context(given: Mapping[str, Any], environment: Mapping[str, str]) -> str:
+    """Like `settings.context_name`, but raises UsageError."""
+    try:
+        return context_name(given, environment)
     except BadSettings as error:
         raise UsageError(str(error)) from None
 

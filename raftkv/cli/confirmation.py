@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 
-def _danger_of(call: Call, cluster: str, *, may_ask: bool = True) -> str | None:
+def _danger_of(call: Call, cluster: str) -> str | None:
     """A preview may have replaced the option's `danger` with a more exact one."""
     for option in call.command.options if not _needs_no_question(call) else ():
-        if option.danger and _is_given(call, option) and (may_ask or option.needs_yes):
+        if option.danger and _is_given(call, option):
             danger = call.options.get("danger", option.danger)
             return f"{call} {option.names[-1]}{cluster and f' on cluster {cluster}'}: {danger}"
     return None
@@ -33,9 +33,9 @@ def _needs_no_question(call: Call) -> bool:
     return bool(call.options.get("yes") or call.options.get("dry_run"))
 
 
-def question_about(call: Call, cluster: str, *, has_slips: bool = False) -> str | None:
-    """Return the question to ask before a call that has slips, or that loses data and lacks --yes; otherwise None."""
-    subject = _danger_of(call, cluster) or (has_slips and f"{call.command.name} on cluster {cluster}")
+def question_about(call: Call, cluster: str) -> str | None:
+    """Return the question to ask before a call that loses data and lacks --yes; otherwise None."""
+    subject = _danger_of(call, cluster)
     return f"{subject}. Continue? (y/N) " if subject else None
 
 
@@ -81,7 +81,6 @@ def after_preview(call: Call, preview: Call) -> Call:
 
 
 def _is_given(call: Call, option: Option) -> bool:
-    """Whether the call has the option. An empty text counts: `--prefix ""` means all keys."""
     return call.options.get(option.key) not in (None, False)
 
 
@@ -92,7 +91,7 @@ def is_yes(answer: str) -> bool:
 
 def require_yes(call: Call, cluster: str) -> None:
     """Raise UsageError if a call loses data and has no --yes. This is for callers that can't ask the user."""
-    if danger := _danger_of(call, cluster, may_ask=False):
+    if danger := _danger_of(call, cluster):
         raise UsageError(f"{danger}; pass --yes to confirm")
 
 
@@ -106,7 +105,6 @@ def ask_once(call: Call, cluster: str) -> bool:
         return True
     if not can_ask():
         require_yes(call, cluster)
-        return True
     return ask(question)
 
 

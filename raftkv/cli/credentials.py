@@ -11,13 +11,12 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from raftkv.cli.config_file import by_parameter, in_context
+from raftkv.cli.config_file import by_parameter, in_context, selected_context
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT, SdkConnector, Session
-from raftkv.cli.slips import check_selection, warn
 from raftkv.cli.tls_files import client_tls
 from raftkv.client.access import Access, is_rereadable, rotatable
-from raftkv.client.settings import BadSettings, SettingsFile, access_variables, context_name, local_controllers
+from raftkv.client.settings import BadSettings, SettingsFile, access_variables, local_controllers
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -89,9 +88,8 @@ def click_selection() -> Selection:
         {name: value for name, value in command.params.items() if command.get_parameter_source(name) is source}
         for source in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
     )
-    context = context_name(given, os.environ)
+    context = selected_context(given, os.environ)
     config = command.obj or SettingsFile(None)
-    warn(command.command_path, check_selection(given, os.environ, config))
     environment, file = in_context(config, context, os.environ)
     if context:
         variables.pop("controllers", None)

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import dropwhile, pairwise
 from typing import Any
 
-from raftkv.cli import config_file, interrupts, slips
+from raftkv.cli import config_file, interrupts
 from raftkv.cli.calls import with_values
 from raftkv.cli.command_table import (
     Argument,
@@ -29,7 +29,7 @@ from raftkv.cli.command_table import (
     parse_count,
 )
 from raftkv.cli.commands.index import load_commands
-from raftkv.cli.confirmation import after_preview, ask, ask_once, can_ask, preview_of
+from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.credentials import CONTEXT_HELP, CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, run_one
@@ -42,7 +42,6 @@ from raftkv.cli.words import Word
 from raftkv.client.settings import (
     CONTEXT_VARIABLE,
     OUTPUTS,
-    context_name,
     local_controllers,
     parse_controllers,
     parse_output,
@@ -297,14 +296,10 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         sys.stdout.buffer.flush()
         return ExitCode.DONE
     given = parsed.options
-    context = context_name(given, environment)
+    context = config_file.selected_context(given, environment)
     config = config_file.load(environment)
-    warnings = slips.check_selection(given, environment, config)
-    slips.warn(program, warnings)
     if context:  # or a command under `Lock` would write to another cluster than that of its lock
         os.environ[CONTEXT_VARIABLE] = context
-    elif "context" in given:
-        os.environ.pop(CONTEXT_VARIABLE, None)
     environment, file = config_file.in_context(config, context, environment)
     parsed = parse(table, words, environment=environment)
     explicit_timeout_s = parsed.options.get("timeout")
@@ -313,9 +308,6 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     controllers = parsed.options.get("controllers") or local_controllers()
     access = select_access(controllers, given, environment, file)
     call = None if parsed.command is None else parsed.call()
-    is_protected = file.get("protected", False)
-    if call is not None:
-        slips.warn(program, slips.check_call(call, is_protected=is_protected, on_a_line=False))
     if reads_stdin(access) and (call is None or b"-" in call.words):
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
@@ -331,7 +323,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         cert,
         ca,
         "" if "controllers" in given else context,
-        is_protected,
+        file.get("protected", False),
         explicit_timeout_s,
         _selection(given),
     )
@@ -349,7 +341,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
                 return code
             if can_ask():  # a script needs --yes whatever the data is
                 call = after_preview(call, preview)
-        if not ask_once(call, settings.cluster):
+        if not ask_once(call, settings.cluster_to_confirm):
             note(f"{program}: {call}: not confirmed; nothing was changed")
             return ExitCode.REFUSED
         interrupts.raise_once()
@@ -363,8 +355,6 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     if sys.stdin is not None and sys.stdin.isatty():
         from raftkv.cli.shell.repl import run_repl
 
-        if warnings and controllers and can_ask() and not ask(f"Open the shell on cluster {settings.cluster}? (y/N) "):
-            return ExitCode.REFUSED
         return asyncio.run(run_repl(session, Printer(settings.output, out, nil=True), table, environment))
     return _script(session, Printer(settings.output, out), table, parsed, environment)
 

@@ -100,18 +100,23 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     words: list[str] = []
     given: dict[str, Any] = {}
     rest = iter(arguments)
+    literal: list[str] = []
     for argument in rest:
         option, equals, text = argument.partition("=")
         if option in OPTIONS:
             given[OPTIONS[option]] = known.CLIENT_KEYS[OPTIONS[option]](text if equals else next(rest, ""))
         elif option == "--context":
             given["context"] = text if equals else next(rest)
+        elif argument == "--":
+            literal = list(rest)
         elif argument[:1] == "-" and not argument[1:2].isdigit():
             raise ValueError("another option, or standard input")
+        elif argument.startswith("\\xffredis-db") or (argument[:1] == "@" and len(words) > 1):
+            raise ValueError("a slip")
         else:
             words.append(argument)
     name = words.pop(0).lower() if words and all(word.isascii() or word[:1] != "-" for word in words) else ""
-    name = ALIASES.get(name, name)
+    name, words = ALIASES.get(name, name), words + literal
     args: list[Any] = []
     if name == "incr":
         step = words.pop() if len(words) == 2 else "1"
@@ -124,12 +129,9 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     if len(words) != argument_count:
         raise ValueError("wrong number of arguments")
     key, *values = map(os.fsencode, words)
-    if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
-        raise ValueError("too large, or a file")
+    if len(key) > KEY_BYTES_MAX or any(len(value) > VALUE_BYTES_MAX for value in values):
+        raise ValueError("too large")
     _decline_pipe(known.path_of(os.environ))
-    is_empty = given.get("context", None if "controllers" in given else os.environ.get(known.CONTEXT_VARIABLE)) == ""
-    if is_empty and ("context" in given or known.read_file(os.environ).contexts):
-        raise ValueError("an empty context, which `slips.py` warns of or refuses")
     variables, file = known.client_settings(os.environ, given)
     settings = {"timeout": known.TIMEOUT_S_DEFAULT, **file, **variables, **given}
     settings["controllers"] = settings.get("controllers") or known.local_controllers()

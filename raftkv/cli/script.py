@@ -26,7 +26,6 @@ from raftkv.cli.open_quote import OpenQuote
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Result, count
 from raftkv.cli.session import Session
-from raftkv.cli.slips import check_call, warn
 from raftkv.cli.words import UnfinishedQuote, WordError, is_comment_or_blank, show_word, split_words
 
 
@@ -69,7 +68,7 @@ class Script:
     ) -> None:
         assert window >= 1
         self._session = session
-        self._cluster = session.settings.cluster
+        self._cluster = session.settings.cluster_to_confirm
         self._printer = printer
         self._table = table
         self._environment = environment
@@ -198,8 +197,6 @@ class Script:
             if parsed.command is None:
                 raise UsageError(f"no command on the line: {show_word(line.strip())}")
             call = with_values(parsed.call(), on_a_line=True)
-            warnings = check_call(call, is_protected=self._session.settings.is_protected, on_a_line=True)
-            warn(f"{self._table.program}: line {self._line_number}", warnings)
             require_yes(call, self._cluster)
         except UnfinishedQuote as error:
             self._open = OpenQuote(line, error)

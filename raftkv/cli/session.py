@@ -117,6 +117,11 @@ class Settings(Struct, frozen=True):
             return one_line(self.context)
         return "local" if self.controllers == local_controllers() else self.controllers[0]
 
+    @property
+    def cluster_to_confirm(self) -> str:
+        """The cluster's name in confirmations, which mark a protected one."""
+        return self.cluster + " (protected)" * self.is_protected
+
 
 class _SnapshotReader:
     """Not an `asynccontextmanager`: after a broken pipe, the loop would close its generator before the caller's."""

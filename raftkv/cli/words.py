@@ -131,13 +131,16 @@ def is_comment_or_blank(line: bytes) -> bool:
 
 SHELL_SYNTAX = re.compile(rb"#|(?:[0-9]*|&)>|\|\|?\Z")
 """Matches the start of a word that a Unix shell takes for a comment, an output redirection, `|` or `||`."""
+LIKE_SHELL_SYNTAX = re.compile(rb";|&&|\|\||\$[({]|\A[<|&$`]|[|&\\]\Z")
+"""Finds further syntax anywhere in a word: a list of commands, an expansion, an input redirection or a continuation."""
 _BARE_BYTES = frozenset(range(0x21, 0x7F)) - frozenset(b"\"'#-@\\")
 _NAMED = {0x5C: b"\\\\", 0x22: b'\\"', 0x0A: b"\\n", 0x0D: b"\\r", 0x09: b"\\t", 0x00: b"\\0"}
 
 
 def quote_word(data: bytes) -> bytes:
     """Return `data` as a word in printable ASCII that `split_words` reads back, in quotes only where needed."""
-    if data and data[:1] != b"|" and not SHELL_SYNTAX.match(data) and all(byte in _BARE_BYTES for byte in data):
+    is_syntax = SHELL_SYNTAX.match(data) or LIKE_SHELL_SYNTAX.search(data)
+    if data and not is_syntax and all(byte in _BARE_BYTES for byte in data):
         return data
     parts = [_NAMED.get(byte) or (bytes((byte,)) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte) for byte in data]
     return b'"' + b"".join(parts) + b'"'

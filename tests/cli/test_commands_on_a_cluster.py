@@ -70,7 +70,7 @@ def test_binary_keys_and_values(shared_cluster: Cluster, tmp_path: Path) -> None
     )
     largest = random.Random(1).randbytes(1024 * 1024)
     (tmp_path / "value").write_bytes(largest)
-    assert shared_cluster.kv("put", "bin large", f"@{tmp_path / 'value'}").code == 0
+    assert shared_cluster.kv("put", "bin large", "--file", str(tmp_path / "value")).code == 0
     assert shared_cluster.kv("get", "bin large").out == largest + b"\n"
     assert shared_cluster.kv("put", "bin large", "-", stdin=b"from stdin\n").code == 0
     assert shared_cluster.kv("get", "bin large").out == b"from stdin\n\n"

@@ -129,9 +129,7 @@ def test_values_of_options(typing: Typing) -> None:
 def test_words_of_commands(typing: Typing) -> None:
     typing.completes("raftkv-kv import pai", "raftkv-kv import pairs.tsv")
     typing.completes("raftkv-kv import --format tsv pai", "raftkv-kv import --format tsv pairs.tsv")
-    typing.completes("raftkv-kv put photo @pho", "raftkv-kv put photo @photo.jpg")
-    typing.completes("raftkv-kv put photo @", "raftkv-kv put photo @")
-    typing.offers("raftkv-kv put photo @", "pairs.tsv", "photo.jpg")
+    typing.completes("raftkv-kv put photo --file pho", "raftkv-kv put photo --file photo.jpg")
     typing.completes("raftkv-kv help sc", "raftkv-kv help scan")
     typing.offers("raftkv-kv help ", "put", "scan", "commit", without=("controller", "join"))
     typing.completes("raftkv-kv txn st", "raftkv-kv txn status")
@@ -154,13 +152,13 @@ def test_any_file_name_is_completed(typing: Typing, tmp_path: Path, name: str, t
     stub = tmp_path / "raftkv-kv"
     stub.write_text(f'#!/bin/sh\nfor last; do :; done; printf %s "$last" > {out}; echo finished\n')
     stub.chmod(0o700)
-    for begin, mark in (("import", ""), ("put k", "@")):
+    for begin in ("import", "put k --file"):
         typing._screen.child.send(f"\x15cd {directory}\r")
         typing._clear()
-        typing._screen.child.send(f"{stub} {begin} {mark}{typed}\t\r")
+        typing._screen.child.send(f"{stub} {begin} {typed}\t\r")
         typing._screen.wait_for(lambda lines: "finished" in lines and lines[-1] == PROMPT)
         here = f"{directory}/" if typing.shell == "fish" else "./"
-        assert os.fsdecode(out.read_bytes()) == mark + (here if name[0] in "-@" else "") + name
+        assert os.fsdecode(out.read_bytes()) == (here if name[0] == "-" else "") + name
     typing._screen.child.send("cd\r")
 
 

@@ -106,17 +106,12 @@ def test_an_unknown_context_is_refused_with_the_known_ones(client, monkeypatch):
 
 @pytest.mark.parametrize("client", [general_path, click_command])
 @pytest.mark.parametrize(("arguments", "variable"), [(["--context="], "prod"), (["--context", ""], "prod"), ([], "")])
-def test_empty_context_warns_and_is_refused_if_protected(client, arguments, variable, monkeypatch, tmp_path, capsys):
+def test_empty_context_is_refused(client, arguments, variable, monkeypatch):
     monkeypatch.setenv("RAFTKV_CONTEXT", variable)
-    with pytest.raises(ValueError, match="an empty context"):
+    with pytest.raises(ValueError, match="is empty"):
         fast_path(arguments, monkeypatch)
-    assert client(arguments, monkeypatch) == (("top:1",), 7, "top", "secret-of-top")
-    assert "selects the default cluster; the explicit form" in capsys.readouterr().err
-    for text in [f"protected = true{SETTINGS}", *([f"{SETTINGS}protected = true"] if variable else [])]:
-        monkeypatch.setenv("RAFTKV_CONTEXT", variable)
-        (tmp_path / "config.toml").write_text(text)
-        with pytest.raises(UsageError, match="the cluster is protected: an empty"):
-            client(arguments, monkeypatch)
+    with pytest.raises(UsageError, match=r"(--context|RAFTKV_CONTEXT) is empty"):
+        client(arguments, monkeypatch)
 
 
 @each_client

@@ -49,7 +49,7 @@ def one_error_line(done: subprocess.CompletedProcess[bytes], code: int) -> str:
     [
         (("raftkv-kv", "frobnicate"), "raftkv-kv: unknown command frobnicate"),
         (("raftkv-kv", "get"), "raftkv-kv: Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot]"),
-        (("raftkv-kv", "put", "k", "@/no/such/file"), "can't read the value from file /no/such/file"),
+        (("raftkv-kv", "put", "k", "--file", "/no/such/file"), "can't read the value from file /no/such/file"),
         (("raftkv-kv", "get", "k"), "Get k: no controllers: specify --controllers HOST:PORT,… or RAFTKV_CONTROLLERS"),
         (("raftkv-kv", "--controllers", "x", "get", "k"), "--controllers: address 'x' is not HOST:PORT"),
         (("raftkv-kv", "--pipeline", "0"), "--pipeline: 0 is out of range: it must be between 1 and 10000"),

@@ -220,7 +220,8 @@ def test_what_the_fast_path_takes(line: str) -> None:
 @pytest.mark.parametrize(
     "line",
     ["", "get", "get a b", "put k", "put k v w", "put k -", "put k @file", "put k @@", "put k -x", "put k -²",
-     "put -- k v", "put k v --ttl 1", "put k v -h", "put k v -o", "put k v -o xml", "put k v --timeout 0.5",
+     "-- put k v", "put \\xffredis-db2:k v",
+     "put k v --ttl 1", "put k v -h", "put k v -o", "put k v -o xml", "put k v --timeout 0.5",
      "put k v --tls-ca ca.crt", "delete k --yes", "incr k +1", "incr k 1_0", "incr k ٣", "incr k 1 2",
      "incr k 9223372036854775808", "cas k a b", pytest.param("get " + "k" * (KEY_BYTES_MAX + 1), id="long key")],
 )  # fmt: skip

@@ -67,7 +67,7 @@ def test_the_first_missing_key_stops_it(tmp_path: Path, window: int, capsys: pyt
         (b'put a "', ExitCode.USAGE, "line 2: column 7: this quote is never closed"),
         (b"-o json", ExitCode.USAGE, "line 2: no command on the line: \"-o json\""),
         (b"put a @/no/such", ExitCode.USAGE, "line 2: can't read the value from file /no/such: "
-         "No such file or directory; write @@ for a literal @"),
+         "No such file or directory; quote a literal @ value"),
         (b"get bad", ExitCode.REFUSED, "line 2: Get bad: the server is busy: queue; try again later"),
         (b"put late 1", ExitCode.UNAVAILABLE, "line 2: Put late: no leader (controllers c:1); "
          "check `raftkv-ctl Status`, or increase --timeout"),
@@ -421,5 +421,5 @@ def test_delete_refuses_shell_syntax(
 def test_delete_takes_quoted_keys_that_look_like_shell_syntax(tmp_path: Path) -> None:
     shell = Shell()
     puts = b"".join(b"put %s #fff\n" % key for key in (b"#a", b">", b"|", b"|b", b"c#>", b"2>", b"a2>", b"&", b"||b"))
-    assert run(shell, puts + b"""delete "#a" '>' "|" |b c#> "2>" a2> & ||b\n""", tmp_path)[0] is ExitCode.DONE
+    assert run(shell, puts + b"""delete "#a" '>' "|" "|b" c#> "2>" a2> '&' "||b" \n""", tmp_path)[0] is ExitCode.DONE
     assert shell.fakes.kv_client.data == {}

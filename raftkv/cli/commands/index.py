@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from importlib import import_module
 
-from raftkv.cli.command_table import Command
+from msgspec.structs import replace
+
+from raftkv.cli.command_table import DATABASE, Command
 
 INDEX = {
     "raftkv-kv": (
@@ -63,5 +65,10 @@ def load_commands(program: str, mentioned: Collection[str] | None = None) -> lis
             module, _, attribute = place.rpartition(".")
             found = getattr(import_module(module, __package__), attribute)
             entries = found if isinstance(found, tuple) else [found]
-            commands += (each for each in entries if each.name.lower() in names)
+            commands += (_with_database(each) for each in entries if each.name.lower() in names)
     return commands
+
+
+def _with_database(command: Command) -> Command:
+    kinds = {each.completes for each in command.arguments} | {each.completes for each in command.options}
+    return replace(command, options=(*command.options, DATABASE)) if "keys" in kinds else command

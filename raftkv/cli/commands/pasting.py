@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftkv.cli.commands.databases import PRINTED_PREFIX
 from raftkv.cli.output.forms import as_typed
 from raftkv.cli.output.printers import note
 
@@ -21,10 +22,12 @@ def command_line(
 ) -> str:
     """Return a command for the session's own shell if possible, and otherwise for a Unix shell. `bytes` are data."""
     words = [name, *arguments, *options]
-    if session.is_interactive and program == session.settings.program:
-        return " ".join(as_typed(word) if isinstance(word, bytes) else word for word in words)
-    if any(os.fsencode(word).startswith(b"-") for word in arguments):
+    is_own_shell = session.is_interactive and program == session.settings.program
+    special = (PRINTED_PREFIX,) if is_own_shell else (PRINTED_PREFIX, b"-")
+    if any(word.startswith(special) or word.endswith(b"*") for word in map(os.fsencode, arguments)):
         words = [name, *options, "--", *arguments]
+    if is_own_shell:
+        return " ".join(as_typed(word) if isinstance(word, bytes) else word for word in words)
     return " ".join(map(_quoted, (program, *session.settings.selection, *words)))
 
 

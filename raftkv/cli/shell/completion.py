@@ -212,8 +212,9 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
         )
     elif argument.completes == "files":
         yield from _files(word)
-    elif argument.is_value and typed.startswith(b"@") and not typed.startswith(b"@@"):
-        yield from _files(word, "@")
+    elif argument.is_value and typed.startswith(b"@") and not typed.startswith(b"@@") and not word.quote:
+        for file in _files(word, "@"):  # quotes make the @ literal, so a name that needs them needs --file
+            yield file if file.text.startswith("@") else file._replace(text="--file " + file.text.replace("@", "", 1))
 
 
 def _replicas(known: Known, word: TypedWord, *, is_waiting: bool) -> Iterator[Candidate]:

@@ -52,7 +52,7 @@ def hint(table: CommandTable, text: str) -> str:
             break
     parts += [argument.usage for argument in arguments]
     given = {role.option.key for role in typed.roles if role.option is not None}
-    options = [option for option in command.options if option.key not in given]
+    options = [option for option in command.typical_options if option.key not in given]
     shown = [f"[{option.usage.split(', ')[-1]}]" for option in options]
     program = [PROGRAM_USAGE] if command.takes_program else []
     parts += shown if len(" ".join(parts + shown + program)) <= HINT_CHARS_MAX else ["[options]"]

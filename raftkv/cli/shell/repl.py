@@ -56,7 +56,6 @@ from raftkv.cli.shell.state import ShellState
 from raftkv.cli.shell.tab import TabKey
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
-from raftkv.cli.slips import check_call, warn
 from raftkv.cli.words import WordError, show_word, split_words
 from raftkv.client.settings import CONTEXT_VARIABLE
 
@@ -144,7 +143,7 @@ class Shell:
         former, watching = self.session, self._watching
         session.settings = replace(session.settings, output=former.settings.output)
         context = self._first_context if session is self.first_session else session.settings.context
-        if context is None:
+        if not context:
             os.environ.pop(CONTEXT_VARIABLE, None)
         else:  # for the programs that run in a pipe or under a lock
             os.environ[CONTEXT_VARIABLE] = context
@@ -298,15 +297,12 @@ class Shell:
             if call is None:
                 return True
             self.state.running = call
-            if warnings := self._check(call):
-                warn(call.command.name, warnings)
-                call = replace(call, options={**call.options, "yes": False})
             preview = preview_of(call)
             if preview is not None:
                 if not await self._run_interruptibly(preview, None):
                     return False
                 call = after_preview(call, preview)
-            question = question_about(call, self._cluster, has_slips=bool(warnings) and call.command.writes)
+            question = question_about(call, self.session.settings.cluster_to_confirm)
             if question is not None and not await self._ask(question):
                 note(f"{call}: not confirmed; nothing was changed")
                 return False
@@ -328,7 +324,7 @@ class Shell:
         """Parse a line into a call, and the shell command after its pipe. Either may be None.
 
         If a command takes another whole command, as `\\watch` does, that is its last argument, unchanged. A call that
-        loses data needs --yes, and one with a slip is refused, unless the caller asks the user (`confirmed`).
+        loses data needs --yes, unless the caller asks the user (`confirmed`).
         Raises WordError, UsageError, LocalFailure.
         """
         typed = typed_commands(self.table, line)[0]
@@ -353,13 +349,8 @@ class Shell:
         if call.command.name == "\\i" and shell_command is not None:
             raise UsageError("\\i: can't pipe the output of a file; run it as a script instead")
         if not confirmed:
-            require_yes(call, self._cluster)
-            if warnings := self._check(call):
-                raise UsageError(warnings[0])
+            require_yes(call, self.session.settings.cluster_to_confirm)
         return replace(call, words=(*call.words, *inner)), shell_command
-
-    def _check(self, call: Call) -> list[str]:
-        return check_call(call, is_protected=self.session.settings.is_protected, on_a_line=True)
 
     async def _run_interruptibly(self, call: Call, shell_command: str | None) -> bool:
         """Run a call, and return whether it completed. Ctrl-C cancels it.

@@ -135,6 +135,12 @@ async def retentions(kv: RaftKV, prefix: bytes) -> list[Retention]:
     return found
 
 
+async def longest_times_s(kv: RaftKV, prefix: bytes) -> dict[bytes, float]:
+    """Return each overlapping rule's longest time in any shard. Setting a shorter one deletes old values."""
+    rules = await read_rules(kv, prefix, range(await kv.shard_count()))
+    return {rule: max(state.keep_ms for state in states.values()) / 1000 for rule, states in rules.items()}
+
+
 def select(rules: dict[bytes, States], prefix: bytes, shards: Sequence[int]) -> Journal:
     """Return the journal that reaches back furthest for all keys with the prefix. Raise NotRetained.
 

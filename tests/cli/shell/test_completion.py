@@ -19,7 +19,7 @@ KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")
 MAP = ShardMap(3, (1, 1, 2, 12), {1: ("g1:1",), 2: ("g2:1", "g2:2"), 12: ("g12:1",)})
 
 SCAN_OPTIONS = [f"--{name}" for name in ("format", "null", "keys", "from", "to", "after", "reverse", "snapshot")]
-SCAN_OPTIONS += ["--output", "--timeout"]
+SCAN_OPTIONS += ["--db", "--output", "--timeout"]
 
 
 def known() -> Known:
@@ -64,7 +64,7 @@ def texts(line: str, program: str = "kv", *, asked: bool = True) -> list[str]:
         ("get k -o ", ["plain", "json", "table"]),
         ("get k -o J", ["json"]),
         ("get k --output=t", ["table"]),
-        ("put k v ", ["--if-version", "--ttl", "--keep-ttl", "--output", "--timeout"]),
+        ("put k v ", ["--if-version", "--ttl", "--keep-ttl", "--file", "--db", "--output", "--timeout"]),
         ("import x --format ", list(FORMATS)),
         ("txn ", ["status", "resolve"]),
         ("txn status ", ["0a" * 16]),

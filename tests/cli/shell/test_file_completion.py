@@ -51,7 +51,7 @@ def test_completed_word_is_parsed_as_the_file(name: bytes, is_nested: bool) -> N
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(b"content")
         quoted = [f"{begin} {quote}" for begin in ("import", "get k --path") for quote in ("", '"', "'")]
-        for line in (*quoted, "get k --path=", "put k @", 'put k "@', "put k '@"):
+        for line in (*quoted, "get k --path=", "put k @", "put k --file '"):
             for _ in path.parts:
                 (line,) = completed(line)
             call = call_of(line)

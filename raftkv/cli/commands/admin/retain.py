@@ -38,6 +38,8 @@ class Rules(Survey, frozen=True):
 
 def retain_command(session: Session, prefix: bytes, keep_s: float | None = None) -> str:
     time = EXAMPLE_TIME if keep_s is None else format_duration(keep_s)
+    if not prefix:
+        return command_line(session, "raftkv-ctl", "retain", (), "--all", time)
     return command_line(session, "raftkv-ctl", "retain", [prefix, time])
 
 
@@ -71,9 +73,13 @@ async def _own_rule(session: Session, call: Call) -> Retention | None:
 def _keep_s(call: Call) -> float | None:
     """Return the time of a call that changes a rule; None for --off."""
     if len(call.words) != (1 if call.options.get("off") else 2):
-        raise UsageError("Retain takes PREFIX TIME, or PREFIX --off; alone, it lists the rules")
+        raise UsageError("Retain takes PREFIX or --all, and TIME or --off; alone, it lists the rules")
     if call.options.get("off"):
         return None
+    if call.words[0].endswith(b"*") and not call.is_literal(0):
+        raise UsageError(
+            "Retain: PREFIX is literal, not a pattern; omit the *, or put -- before PREFIX if keys have it"
+        )
     try:
         keep_s = parse_duration(call.words[1].decode("utf-8", "replace"), RETENTION_MS_MAX / 1000)
     except ValueError as error:
@@ -84,30 +90,28 @@ def _keep_s(call: Call) -> float | None:
 
 
 async def _retain(session: Session, call: Call) -> Result:
+    from raftkv.client.undo.rules import longest_times_s
+
     if not call.words and not call.options.get("off"):
         rules = await session.kv(call.options).retention()
         if not rules:
             note(f"{session.settings.program}: nothing is retained; {RETAIN_HINT}")
         broken = [rule for rule in rules if rule.missing or not rule.is_uniform]
-        return Rules(rules, {rule.prefix: retain_command(session, rule.prefix, rule.keep_s) for rule in broken})
+        times_s = await longest_times_s(session.kv(call.options), b"") if broken else {}
+        fixes = {rule.prefix: retain_command(session, rule.prefix, times_s.get(rule.prefix)) for rule in broken}
+        return Rules(rules, fixes)
     keep_s, prefix, where = _keep_s(call), call.words[0], f"{session.settings.program}: {call}"
-    before = None if keep_s is None else await _own_rule(session, call)
-    change = ""
-    if before is not None and keep_s is not None and keep_s < before.keep_s:
-        times = f"{format_duration(before.keep_s)} to {format_duration(keep_s)}"
-        change = f"shortened from {times}, so older changes are permanently deleted"
-        if (session.is_interactive or can_ask()) and not call.options.get("yes"):
-            raise UsageError(f"{call}: the rule would be {change}; pass --yes to confirm")
+    if keep_s is not None and not call.options.get("yes"):
+        before_s = (await longest_times_s(session.kv(call.options), prefix)).get(prefix, 0.0)
+        if keep_s < before_s:
+            times = f"{format_duration(before_s)} to {format_duration(keep_s)}"
+            raise UsageError(
+                f"{call}: the rule would be shortened from {times}, so older changes are permanently deleted; "
+                "pass --yes to confirm"
+            )
     existed = await _change_rule(session, call, keep_s)
-    if keep_s is None:
-        if not existed:
-            note(f"{where}: there was no rule for exactly this prefix; Retain alone lists the rules")
-    elif change:
-        note(f"{where}: warning: {change}")
-    elif not existed and not prefix:
-        note(f"{where}: warning: an empty PREFIX retains the changes of all keys")
-    elif prefix.endswith(b"*"):
-        note(f"{where}: warning: PREFIX is literal, not a glob pattern, so this retains only keys with the *")
+    if keep_s is None and not existed:
+        note(f"{where}: there was no rule for exactly this prefix; Retain alone lists the rules")
     return Done({"prefix": json_bytes(prefix), "keep_s": keep_s, "existed": existed})
 
 
@@ -115,7 +119,7 @@ async def _change_rule(session: Session, call: Call, keep_s: float | None) -> bo
     from raftkv.protocol.errors import OutcomeUnknown, TooLarge
 
     try:
-        return await session.kv(call.options).retain(call.words[0], keep_s)
+        return await session.kv(call.options).retain(call.words[0], keep_s, all=not call.words[0])
     except OutcomeUnknown as error:
         text = f"{call}: {error.details.problem or error}; only some shards may have the change; run it again"
         raise LocalFailure(text, ExitCode.OUTCOME_UNKNOWN) from None
@@ -163,24 +167,27 @@ RETAIN = Command(
     "Retain",
     "keep old values for Undo, or list the rules",
     _retain,
-    (Argument("PREFIX", required=False, completes="keys"), Argument("TIME", required=False)),
     (
+        Argument("PREFIX", required=False, completes="keys", if_empty="select all keys; write --all if that is meant"),
+        Argument("TIME", required=False),
+    ),
+    (
+        Option(("--all",), "instead of a PREFIX: the rule for all keys", variable=False, forms=OK),
         Option(
             ("--off",),
-            "delete the rule for PREFIX, and its old values; prompts only on a terminal",
+            "delete the rule for PREFIX, and its old values; prompts on a terminal, otherwise requires --yes",
             variable=False,
             danger="its old values will be permanently deleted",
-            needs_yes=False,
             preview=_preview_removal,
             forms=OK,
         ),
-        Option(("--yes",), "on a terminal, confirm --off or a shorter TIME", variable=False),
+        Option(("--yes",), "confirm --off or a shorter TIME", variable=False),
     ),
     "From now on, each change of a key with the PREFIX records what it replaced, for TIME. `raftkv-kv Changes`\n"
-    "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones. After an error,\n"
-    "run the command again.\n"
+    "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones, and needs --yes.\n"
+    "After an error, run the command again.\n"
     "Alone, lists each rule with its size before replication, and its floor: the earliest time that Undo accepts.",
-    ("Retain app/ 7d", "Retain", "Retain app/ --off"),
+    ("Retain app/ 7d", "Retain", "Retain --all 1d --db 2", "Retain app/ --off"),
     danger="users who may read a key can also read its old values, such as replaced secrets",
     writes=True,
     forms=Forms(plain=_lines, json=_object),

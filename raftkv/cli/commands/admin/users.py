@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal, cast
 
 from raftkv.cli.command_table import Call, parse_choice
 from raftkv.cli.commands.admin import local_admin
+from raftkv.cli.commands.databases import check_in_database_0, database_prefix
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import as_typed
 from raftkv.cli.output.printers import note
@@ -18,13 +19,13 @@ from raftkv.client.users import Grant, UserChange, commit_secret, standing
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.protocol.credentials import SECRET_PREFIX
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown
-from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.users import (
     ADMIN,
     BY_NAME,
     BY_PREFIX,
     CHANNEL,
     CLUSTER_WIDE,
+    SCRIPT,
     Mode,
     bits_of,
     name_problem,
@@ -104,14 +105,17 @@ async def allow(session: Session, call: Call) -> Result:
     """Grant permissions."""
     name, client = _name(call), session.controllers(call.options)
     bits, prefix = _grant(call)
+    if prefix and (unlimited := bits & CLUSTER_WIDE & ~SCRIPT):  # a script reaches only the keys of other grants
+        raise UsageError(f"Allow: a PREFIX or --db can't limit {_names(unlimited)}; grant that separately, without one")
+    if problem := _prefix_problem(call):
+        raise UsageError(f"Allow: {problem}")
     mode = await _mode(client)
     with _advising(session, call, MAY_BE_COMMITTED):
-        change = await client.allow(name, names_of(bits), prefix)
+        change = await client.allow(name, names_of(bits), prefix, all=not prefix)
     if prefix and bits & CLUSTER_WIDE:
         _note(session, call, f"{_names(bits & CLUSTER_WIDE)} is granted cluster-wide; the prefix doesn't limit it")
     if not prefix and bits & BY_PREFIX:
         _note(session, call, f"without a prefix, {_names(bits & BY_PREFIX)} covers everything, in all databases")
-    _note_prefix(session, call)
     _note_mode(session, call, mode)
     return _done(session, call, change, user=name)
 
@@ -132,11 +136,13 @@ async def deny(session: Session, call: Call) -> Result:
             change = await client.remove_user(name)
     else:
         with _advising(session, call, MAY_BE_COMMITTED):
-            change = await client.deny(name, names_of(bits), prefix)
+            change = await client.deny(name, names_of(bits), prefix, all=not prefix)
     if not change.changed:
         where = f" under {as_typed(prefix)}" if prefix else ""
-        _note(session, call, f"nothing was changed: the user had no grant of {_names(bits)}{where}; see `Users NAME`")
-        _note_prefix(session, call)
+        unchanged = f"nothing was changed: the user had no grant of {_names(bits)}{where}"
+        if problem := _prefix_problem(call):
+            raise LocalFailure(f"{call}: {unchanged}; {problem}")
+        _note(session, call, f"{unchanged}; see `Users NAME`")
     elif prefix and bits & CLUSTER_WIDE:
         _note(session, call, f"{_names(bits & CLUSTER_WIDE)} is revoked cluster-wide; the prefix doesn't limit it")
     _note_mode(session, call, mode)
@@ -191,16 +197,10 @@ def _grant(call: Call) -> tuple[int, bytes]:
         raise UsageError(f"{command}: {error.reason}") from None
     if database is None:
         return bits, prefix
-    if database >= len(PREFIXES):
-        raise UsageError(f"{command}: --db: there are only the databases 0 to {len(PREFIXES) - 1}")
     if bits & CHANNEL or not bits & BY_PREFIX:
         raise UsageError(f"{command}: --db applies only to read and write; channels belong to no database")
-    if database == 0 and (DATABASES_PREFIX.startswith(prefix) or prefix.startswith(DATABASES_PREFIX)):
-        raise UsageError(
-            f"{command}: the prefix {as_typed(prefix)} of database 0 also covers other databases; specify a longer "
-            "prefix, or omit --db to include them"
-        )
-    return bits, PREFIXES[database] + prefix
+    check_in_database_0(call, prefix)
+    return bits, database_prefix(call) + prefix
 
 
 def _row(grant: Grant) -> GrantRow:
@@ -249,13 +249,16 @@ def _note_lagging(session: Session, call: Call, change: UserChange) -> None:
         _note(session, call, f"not yet applied by {', '.join(change.lagging)}; `Auth --wait` waits for them")
 
 
-def _note_prefix(session: Session, call: Call) -> None:
-    """Point out a PREFIX that is probably a mistake."""
-    for prefix in call.words[2:]:
-        if prefix.endswith(b"*"):
-            _note(session, call, f"{as_typed(prefix)} is a literal prefix, not a pattern: the * matches only itself")
-        elif prefix.decode("utf-8", "replace").lower() in BY_NAME:
-            _note(session, call, f"{as_typed(prefix)} was taken as the prefix; separate permissions by commas")
+def _prefix_problem(call: Call) -> str | None:
+    """Return why the call's PREFIX is probably a mistake, unless it stands after `--`."""
+    if len(call.words) < 3 or call.is_literal(2):
+        return None
+    prefix, literal = call.words[2], "put -- before it if that prefix is meant"
+    if prefix.endswith(b"*"):
+        return f"{as_typed(prefix)} is a literal prefix, not a pattern; omit the *, or {literal}"
+    if prefix.decode("utf-8", "replace").lower() in BY_NAME:
+        return f"{as_typed(prefix)} stands where the PREFIX belongs; separate permissions by commas, or {literal}"
+    return None
 
 
 def _note_mode(session: Session, call: Call, mode: Mode) -> None:

@@ -6,10 +6,9 @@ Their handlers load the SDK, so they are imported lazily from `users.py`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.command_table import Argument, Call, Command, Handler, Option, parse_count
+from raftkv.cli.command_table import DATABASE, Argument, Call, Command, Handler, Option
 from raftkv.cli.output.forms import Forms, as_typed, json_bytes, table
 from raftkv.cli.output.results import Result, UserList, count
 
@@ -72,14 +71,7 @@ def _field_or_ok(name: str, unless: str = "") -> Forms:
 
 
 _NAME = Argument("NAME", completes="users")
-_PREFIX = Argument("PREFIX", required=False)
-_DB = Option(
-    ("--db",),
-    "PREFIX is within database N of the Redis port",
-    partial(parse_count, least=0),
-    "N",
-    variable=False,
-)
+_PREFIX = Argument("PREFIX", required=False, if_empty="cover all keys; omit it if that is meant")
 _TOPIC = "Users"
 _REVOKES = (
     "A revocation closes the user's connections, and waits until every replica has applied it. Exit code 3 names the\n"
@@ -124,7 +116,7 @@ USER_COMMANDS = (
         "grant permissions to a user",
         _handler("allow"),
         (_NAME, Argument("PERMISSION,…", completes="permissions"), _PREFIX),
-        (_DB,),
+        (DATABASE,),
         "By prefix: read, write (includes read), and channel (Pub/Sub).\n"
         "Cluster-wide: script (Lua), monitor (Status, Txns), backup (includes monitor), and admin (everything).\n"
         "PREFIX is literal, not a pattern. Without it, the grant covers all keys of all databases, or all channels.",
@@ -137,7 +129,7 @@ USER_COMMANDS = (
         "revoke permissions, or remove a user",
         _handler("deny"),
         (_NAME, Argument("PERMISSION,…", required=False, completes="permissions"), _PREFIX),
-        (_DB, Option(("--all",), "remove the user, with its secrets and permissions", variable=False)),
+        (DATABASE, Option(("--all",), "remove the user, with its secrets and permissions", variable=False)),
         "Revokes the grants on PREFIX and on all longer prefixes; without PREFIX, on all prefixes. It is refused if\n"
         "another grant would still give the permission, or if no admin would remain.\n" + _REVOKES,
         ("Deny app write app:", "Deny app script", "Deny app --all"),

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
-from raftkv.cli.commands.data.key_hints import hint_at_glob, hint_if_absent
+from raftkv.cli.commands.data.key_hints import hint_at_escapes, hint_at_glob
 from raftkv.cli.commands.data.options import BOUNDS, IF_VERSION, KEYS_IN_FLIGHT, bounds_of, check_if_version
 from raftkv.cli.commands.data.ranges import count_range, partial_failure, sample_keys
 from raftkv.cli.commands.data.undo.deletions import preview_undo, with_undo_hint, with_undo_hint_for_keys
 from raftkv.cli.commands.progress import progress
-from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import DELETION
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Previewed, Result, count
@@ -24,10 +26,8 @@ if TYPE_CHECKING:
 
 async def delete(session: Session, call: Call) -> Result:
     """Remove keys."""
-    if "prefix" in call.options or "all" in call.options:
+    if call.options.keys() & {"prefix", "all", "from", "to"}:
         return await delete_prefix(session, call)
-    if "from" in call.options or "to" in call.options:
-        raise UsageError("Delete takes --from and --to only with --prefix, which may be empty")
     if not call.words:
         raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
     if_version = call.options.get("if_version")
@@ -41,19 +41,28 @@ async def delete(session: Session, call: Call) -> Result:
         return Done()
     client = session.kv(call.options)
     deleted: list[bytes] = []
+    patterns = {key for at, key in enumerate(call.words) if key.endswith(b"*") and not call.is_literal(at)}
 
     async def delete_one(key: bytes) -> None:
-        if hint_if_absent(session, key, await client.delete(key, if_version=if_version)):
+        if await client.delete(key, if_version=if_version):
             deleted.append(key)
+        elif key not in patterns:
+            hint_at_escapes(session.settings.program, key)
+
+    def check_patterns() -> None:
+        for key in sorted(patterns.difference(deleted)):
+            _refuse_pattern(call, key, "use --prefix without the *, or put -- before it if it is a key")
 
     if len(call.words) == 1:
         await delete_one(call.words[0])
+        check_patterns()
         return with_undo_hint_for_keys(session, call, Done({"existed": bool(deleted)}), deleted)
     from raftkv.client.tasks import gather_ordered
     from raftkv.client.values import as_keys
 
     keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
     await gather_ordered((delete_one(key) for key in keys), KEYS_IN_FLIGHT)
+    check_patterns()
     return with_undo_hint_for_keys(session, call, Done({"deleted": len(deleted)}), sorted(deleted))
 
 
@@ -73,6 +82,7 @@ async def preview_prefix_deletion(session: Session, call: Call) -> Result:
     sample = f": {await sample_keys(reader, prefix, **bounds_of(call))}" if number else ""
     note(f"{session.settings.program}: {keys}{' (within the bounds)' if bounds_of(call) else ''}{sample}")
     if number == 0:
+        _refuse_pattern(call, prefix, "omit the *")
         hint_at_glob(session, prefix, suggest=False)
         return Done({"deleted": 0})
     return Previewed(await preview_undo(session, call, prefix))
@@ -83,7 +93,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     prefix = _prefix_to_delete(call)
     txn = session.open_transaction(call.options)
     if txn is not None:
-        return Done({"deleted": await txn.delete_prefix(prefix, **bounds_of(call))})
+        return Done({"deleted": await txn.delete_prefix(**_selection(call, prefix))})
     return await with_undo_hint(session, call, prefix, partial(_delete_in_batches, session, call, prefix))
 
 
@@ -103,7 +113,7 @@ async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Don
             show(number, "")
 
         try:
-            deleted = await client.delete_prefix(prefix, progress=note_deleted, **bounds_of(call))
+            deleted = await client.delete_prefix(progress=note_deleted, **_selection(call, prefix))
         except asyncio.CancelledError:
             session.interrupt_advice = resume_advice()
             raise
@@ -111,21 +121,35 @@ async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Don
             is_refused = isinstance(failure, Denied | NotAuthenticated) and not deleted
             raise partial_failure(session, call, failure, "" if is_refused else resume_advice()) from None
     if deleted == 0:
+        _refuse_pattern(call, prefix, "omit the *")
         hint_at_glob(session, prefix, suggest=False)
     return Done({"deleted": deleted})
 
 
+def _selection(call: Call, prefix: bytes) -> dict[str, Any]:
+    """Return the arguments of the SDK's `delete_prefix`, which refuses an empty prefix."""
+    return {"prefix": prefix, **bounds_of(call)} if prefix else bounds_of(call) or {"all": True}
+
+
+def _refuse_pattern(call: Call, text: bytes, advice: str) -> None:
+    """Raise if a key or prefix that matched nothing ends like a glob pattern, because its keys are still there."""
+    if text.endswith(b"*"):
+        problem = f"{show_word(text)} matches no key, because it is not a glob pattern"
+        raise LocalFailure(f"{call.command.name}: {problem}; {advice}", ExitCode.NOT_FOUND)
+
+
 def _prefix_to_delete(call: Call) -> bytes:
-    """Return the prefix of a Delete with --prefix or --all. Raise UsageError if it also selects keys otherwise."""
+    """Return the prefix of a Delete of a range. Raise UsageError if it also selects keys otherwise."""
     if "all" in call.options and (call.words or call.options.keys() & {"prefix", "from", "to", "if_version"}):
         raise UsageError("Delete --all deletes all keys, so it takes no KEY, --prefix, --from, --to or --if-version")
     if call.words:
-        raise UsageError("Delete takes keys or --prefix, not both")
+        raise UsageError("Delete takes either keys, or --prefix, --from and --to")
     if "if_version" in call.options:
-        raise UsageError("Delete takes --if-version or --prefix, not both")
+        raise UsageError("Delete takes --if-version only with a key")
     return bytes(call.options.get("prefix", b""))
 
 
+_DANGER = "these keys will be permanently deleted"
 _PREFIX_OPTIONS = (
     Option(
         ("--prefix",),
@@ -134,18 +158,19 @@ _PREFIX_OPTIONS = (
         "P",
         variable=False,
         completes="keys",
-        danger="these keys will be permanently deleted",
+        danger=_DANGER,
         preview=preview_prefix_deletion,
+        if_empty="delete all keys; write `Delete --all` if that is meant, or only --from and --to for a range",
     ),
     Option(
         ("--all",),
-        "delete all keys, in all Redis databases, even if the cluster is protected; prompts like --prefix",
+        "delete all keys, in all Redis databases unless --db selects one; prompts like --prefix",
         variable=False,
         danger="all keys will be permanently deleted",
         preview=preview_prefix_deletion,
     ),
-    Option(("--yes",), "skip the confirmation prompt of --prefix and --all", variable=False),
-    *BOUNDS,
+    Option(("--yes",), "skip the confirmation prompt of --prefix, --all, --from and --to", variable=False),
+    *(replace(bound, danger=_DANGER, preview=preview_prefix_deletion) for bound in BOUNDS),
 )
 
 DELETE = Command(
@@ -155,10 +180,9 @@ DELETE = Command(
     (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
     (*_PREFIX_OPTIONS, IF_VERSION),
     "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
-    "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
-    "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.\n"
-    "Other unquoted shell syntax, such as a; or &&, and an empty --prefix without bounds cause a warning.\n"
-    "The shell asks first, and a protected cluster refuses them.",
+    "A missing key is not an error, except that a key or prefix that ends with * and matches nothing exits with 4.\n"
+    "Outside a transaction, deleting several keys is not atomic.\n"
+    "In scripts and the shell, quote a key that looks like shell syntax, such as a;, &&, $KEY, #1, >f or |.",
     ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),
     writes=True,
     pipelines=True,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count
+from raftkv.cli.command_table import VALUE_FILE, Argument, Call, Command, InTransaction, Option, parse_count
 from raftkv.cli.commands.data.expiry import in_one_transaction
 from raftkv.cli.commands.data.key_hints import hint_if_absent
 from raftkv.cli.commands.data.options import IF_VERSION, KEYS_IN_FLIGHT, SNAPSHOT, check_if_version
@@ -135,9 +135,10 @@ async def incr(session: Session, call: Call) -> Result:
 _KEY = Argument("KEY", completes="keys")
 _KEYS = Argument("KEY", many=True, completes="keys")
 _VALUE_HELP = (
-    "`@FILE` reads a value from a file; `@@` is a literal @. `-` reads it from standard input, but only on the\n"
-    'command line; in scripts and the shell, "-" in quotes is a literal dash.\n'
-    "In scripts and the shell, quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
+    "After --, every argument is literal, so put it before text that you don't control. Otherwise, on the command\n"
+    "line, the value - reads standard input, and a value that begins with @ is refused.\n"
+    "In scripts and the shell, an unquoted @FILE reads a file, and an unquoted @@ stands for @. Quoted text is\n"
+    "literal. Quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
 _KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
 
@@ -157,12 +158,13 @@ COMMANDS = (
                 variable=False,
             ),
             _KEEP_TTL,
+            VALUE_FILE,
         ),
         _VALUE_HELP,
         (
             "Put greeting hello",
             'Put "a key" "two\\nlines"',
-            "Put photo @cat.jpg",
+            "Put photo --file cat.jpg",
             "Put lock me --if-version 0 --ttl 30s",
         ),
         writes=True,
@@ -214,7 +216,7 @@ COMMANDS = (
         "append SUFFIX to the value of KEY",
         append,
         (_KEY, Argument("SUFFIX", is_value=True)),
-        (),
+        (VALUE_FILE,),
         "A missing key counts as empty.\n" + _VALUE_HELP,
         ('Append log "one more line\\n"',),
         writes=True,
@@ -251,7 +253,7 @@ COMMANDS = (
         "compare-and-swap: set KEY to NEW if it is EXPECTED",
         cas,
         (_KEY, Argument("EXPECTED", is_value=True), Argument("NEW", is_value=True)),
-        (_KEEP_TTL,),
+        (_KEEP_TTL, VALUE_FILE),
         "Atomic. Fails with exit code 1 if the key has another value or doesn't exist.\n" + _VALUE_HELP,
         ("Cas counter 41 42",),
         writes=True,

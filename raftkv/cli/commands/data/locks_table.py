@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option
+from raftkv.cli.command_table import VALUE_FILE, Argument, Call, Command, InTransaction, Option
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Done, Result
@@ -214,6 +214,7 @@ LOCK_COMMANDS = (
             _TTL,
             _WAIT,
             KILL_MODE,
+            VALUE_FILE,
             Option(("--observe",), "print the leader's VALUE, and then each change", variable=False, forms=_LEADERS),
         ),
         details=(
@@ -229,7 +230,7 @@ LOCK_COMMANDS = (
         "keep KEY alive while a command runs, or until Ctrl-C",
         keep,
         (Argument("KEY", completes="keys"), Argument("VALUE", is_value=True)),
-        (_TTL, KILL_MODE),
+        (_TTL, KILL_MODE, VALUE_FILE),
         details=(
             "Stores VALUE with a TTL, overwriting any previous value, renews it, and deletes KEY at the end.\n"
             "Exits with COMMAND's status. If KEY is deleted, overwritten or not renewed in time, COMMAND is stopped\n"

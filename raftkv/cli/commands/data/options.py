@@ -30,7 +30,8 @@ BOUNDS = (
         parse_bytes,
         "KEY",
         variable=False,
-        if_empty="starts at the first key; the explicit form is to omit it",
+        if_empty="start at the first key; omit it if that is meant",
+        completes="keys",
     ),
     Option(
         ("--to",),
@@ -38,7 +39,8 @@ BOUNDS = (
         parse_bytes,
         "KEY",
         variable=False,
-        if_empty="selects no key; omit it for a range without an end",
+        if_empty="select no key; omit it for a range without an end",
+        completes="keys",
     ),
 )
 

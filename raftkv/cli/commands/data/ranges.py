@@ -41,6 +41,8 @@ async def scan(session: Session, call: Call) -> Result:
     option = call.options.get
     if option("null") and option("format"):
         raise UsageError("Scan takes --null or --format, not both")
+    if prefix == b"-0" and not call.is_literal(0):
+        raise UsageError("Scan has no option -0; for `xargs -0`, use --null, or put -- before -0 if it is the prefix")
     bounds = {"limit": option("limit"), **bounds_of(call), **given(call, reverse="reverse")}
     if "after" in call.options:
         bounds["after"] = _as_printed(call, call.options["after"], option("output") or session.settings.output)
@@ -59,8 +61,6 @@ async def scan(session: Session, call: Call) -> Result:
         if skipped:
             advice = "`Scan --keys` lists keys of all types, and `Show KEY` prints one"
             note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
-        elif is_empty and prefix == b"-0":
-            note(f"{session.settings.program}: -0 was taken as the prefix; for `xargs -0`, use --null")
         elif is_empty and call.options.keys().isdisjoint(("from", "to", "after")):  # else a bound may explain it
             hint_at_glob(session, prefix)
 
@@ -172,7 +172,14 @@ RANGE_COMMANDS = (
             ),
             Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
             *BOUNDS,
-            Option(("--after",), "continue after KEY, as this command prints it", parse_bytes, "KEY", variable=False),
+            Option(
+                ("--after",),
+                "continue after KEY, as this command prints it",
+                parse_bytes,
+                "KEY",
+                variable=False,
+                completes="keys",
+            ),
             Option(("--reverse",), "in descending key order", variable=False),
             SNAPSHOT,
         ),

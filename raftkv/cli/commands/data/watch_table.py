@@ -42,7 +42,7 @@ WATCH = Command(
     watch,
     (Argument("PREFIX", required=False, completes="keys"),),
     (
-        Option(("--key",), "watch only this key", parse_bytes, "KEY", variable=False),
+        Option(("--key",), "watch only this key", parse_bytes, "KEY", variable=False, completes="keys"),
         Option(("--initial",), "list the current pairs first, unless the watch resumes", variable=False),
         Option(("--keys",), "omit the values", variable=False),
         Option(("--progress",), "also report progress events, about every 2 seconds", variable=False),

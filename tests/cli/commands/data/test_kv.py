@@ -86,7 +86,7 @@ def test_commands_set_keep_or_remove_the_ttl() -> None:
         ("expire n soon", 2, "Expire: 'soon' is not a valid TTL; use 30"),
         ("put a 1 --ttl 1m --keep-ttl", 2, "Put takes --ttl or --keep-ttl, not both"),
         ("delete", 2, "Delete needs more arguments: usage: Delete [KEY …] [--prefix P] [--all] [--yes]"),
-        ("delete a --prefix user: --yes", 2, "Delete takes keys or --prefix, not both"),
+        ("delete a --prefix user: --yes", 2, "Delete takes either keys, or --prefix"),
     ],
 )
 def test_a_refused_command_changes_nothing(
@@ -113,9 +113,9 @@ def test_a_failed_prefix_deletion_says_how_to_resume(capsys: pytest.CaptureFixtu
     assert "run the same command again to delete the rest" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("prefix", ["user:", '""'])
-def test_deleting_any_prefix_requires_confirmation(prefix: str) -> None:
-    call = parse(stored().table, split_words(f"delete --prefix {prefix}".encode()), environment={}).call()
+@pytest.mark.parametrize("keys", ["--prefix user:", "--all", "--from a", "--to b", "--all --db 2"])
+def test_deleting_any_range_requires_confirmation(keys: str) -> None:
+    call = parse(stored().table, split_words(f"delete {keys}".encode()), environment={}).call()
     assert question_about(call, "prod") is not None and preview_of(call) is not None
     with pytest.raises(UsageError):
         require_yes(call, "prod")

@@ -29,7 +29,7 @@ def _is_attended(session: Session, call: Call) -> bool:
     """Whether a user reads the messages. A one-shot command with redirected output and no question is in a script."""
     if sys.stderr is None or not sys.stderr.isatty():
         return False
-    is_asked = bool(call.options.keys() & {"prefix", "all"}) and not call.options.get("yes") and can_ask()
+    is_asked = bool(call.options.keys() & {"prefix", "all", "from", "to"}) and not call.options.get("yes") and can_ask()
     return session.is_interactive or (session.one_shot and (sys.stdout.isatty() or is_asked))
 
 

@@ -84,9 +84,10 @@ UNDO_COMMANDS = (
                 parse_bytes,
                 "P",
                 completes="keys",
+                if_empty="undo the changes of all keys; write `Undo --all` if that is meant",
                 **_CONFIRMED,
             ),
-            Option(("--all",), "like an empty --prefix, even if the cluster is protected", **_CONFIRMED),
+            Option(("--all",), "like --prefix, for all keys", **_CONFIRMED),
             _SINCE,
             _option(
                 ("--until",), "end of the period (inclusive)", partial(_parse_bound, is_end=True), "T", default="now"
