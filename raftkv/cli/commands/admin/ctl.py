@@ -102,6 +102,12 @@ async def leave(session: Session, call: Call) -> Result:
     client = session.controllers(call.options)
     rules = None if force else await known_rules(session, call)
     before, policy = await client.query() if force or rules else None, await policy_of(session, call.options)
+    is_last = before is not None and before.groups.keys() == set(gids)
+    if is_last and rules:
+        raise LocalFailure(
+            "Leave: the last group can't leave while it has retention rules, whose old values would be lost; nothing "
+            "was changed; join another group first, or remove each rule that `Retain` lists with `Retain PREFIX --off`"
+        )
     try:
         config = await client.leave(gids, force=force)
     except NoSuchGroup as error:
@@ -110,11 +116,9 @@ async def leave(session: Session, call: Call) -> Result:
         raise LocalFailure(
             f"Leave: {error}; if the group has already left, `Wait` waits for its shards to finish migrating"
         ) from None
-    if before is not None and not before.groups.keys() - set(gids):
-        note_lost_rules(session, rules)
-        if force:
-            lost = f"shards {ranges([shard for shard, gid in enumerate(before.owners) if gid])} were declared lost"
-            note(f"{session.settings.program}: {lost}, with all their data and any retention rules")
+    if before is not None and is_last:  # only with --force
+        lost = f"shards {ranges([shard for shard, gid in enumerate(before.owners) if gid])} were declared lost"
+        note(f"{session.settings.program}: {lost}, with all their data and any retention rules")
     await note_scale(session, call.options, policy, config)
     return await _finish(session, call, config)
 
@@ -388,8 +392,8 @@ COMMANDS = (
         (Argument("GID[,GID…]", many=True, completes="gids"),),
         (_NO_WAIT, _FORCE, _LOST, _SALVAGED, _YES),
         _WAITS
-        + "\nThe last group can leave only if it is empty. If it is lost, --force removes it and abandons all data;"
-        + "\nthis is refused while any of its replicas responds."
+        + "\nThe last group can leave only if it has no keys and no retention rules. If it is lost, --force removes it"
+        + "\nand abandons all data; this is refused while any of its replicas responds."
         + "\nWith --lost, GID may also be coordinator, or coordinator-3 for one of several coordinator groups."
         + "\nIf nodes run the group, the scale decreases by one, and they delete its replicas afterwards.",
         ("Leave 2", "Leave 2,3", "Leave 2 --lost", "Leave coordinator --lost", "Leave 2 --force --yes"),

@@ -90,10 +90,13 @@ def test_recreated_shards_are_reported_until_the_rule_is_set_again(cluster):
     assert "retention" not in cluster.ctl("status").out and "INCOMPLETE" not in cluster.ok("retain")
 
 
-def test_only_the_last_group_takes_the_rules_with_it(cluster):
+def test_the_last_group_cannot_leave_with_rules(cluster):
     cluster.ok("retain app/ 1h")
     assert "retention" not in cluster.ctl("leave 2").err
-    assert cluster.ctl("leave 1").err.endswith("run:\n  raftkv-ctl retain app/ 1h\n")
+    ran = cluster.ctl("leave 1")
+    assert ran.code == 1 and "`Retain PREFIX --off`" in ran.err and "app/" in cluster.ok("retain")
+    cluster.ok("retain app/ --off --yes")
+    assert cluster.ctl("leave 1").code == 0
 
 
 def test_shortening_a_rule_on_a_terminal_needs_yes(cluster, monkeypatch):
