@@ -55,13 +55,14 @@ def test_a_quote_stays_open_below_a_name_that_needs_it(tmp_path):
     in_shell(tmp_path, dialogue, b"my dir/a b", b"my dir/cat")
 
 
-def test_ls_runs_beside_a_transaction_and_says_so(tmp_path):
+@pytest.mark.parametrize("command", ["ls", "tree"])
+def test_listing_that_would_miss_the_writes_of_a_transaction_is_refused(tmp_path, command):
     async def dialogue(rig):
         await rig.ask("begin", "raftkv-kv c:1 (txn: 0)>")
         await rig.ask("put new 1", "raftkv-kv c:1 (txn: 1)>")
-        said, *names = await rig.ask("ls", "raftkv-kv c:1 (txn: 1)>")
-        assert "not part of the transaction" in said and names == ["old"]
-        assert await rig.ask("commit") == ["OK"]
+        said = await rig.ask(command, "raftkv-kv c:1 (txn aborted)>")
+        assert "not allowed inside a transaction" in said[0] and "old" not in said
+        assert await rig.ask("abort") == ["OK"]
 
     in_shell(tmp_path, dialogue, b"old")
 

@@ -11,7 +11,6 @@ from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Opt
 from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import Forms, Paragraph, as_typed, json_bytes, printable
-from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Lines, Result
 from raftkv.cli.words import escape_bytes
 
@@ -26,7 +25,6 @@ LEADER_TIMEOUT_S = 3.0
 async def ls(session: Session, call: Call) -> Result:
     """Return the names one level below PREFIX."""
     prefix = call.words[0] if call.words else b""
-    note_if_in_transaction(session, call)
 
     async def names() -> AsyncIterator[Name]:
         is_empty = True
@@ -39,12 +37,6 @@ async def ls(session: Session, call: Call) -> Result:
             hint_at_glob(session, prefix)
 
     return Lines(names())
-
-
-def note_if_in_transaction(session: Session, call: Call) -> None:
-    if session.in_transaction:
-        name = call.command.name
-        note(f"{session.settings.program}: {name} is not part of the transaction, and doesn't see its writes")
 
 
 def _parse_delimiter(text: str) -> bytes:
@@ -139,10 +131,9 @@ LS = Command(
     (DELIMITER,),
     "Prints one full name per line, in byte order and escaped as by Scan. A name is a key of any type, cut after\n"
     "the first delimiter that follows PREFIX. A name costs at most one seek in each shard, however many keys are\n"
-    "below it. The listing is not atomic, and not part of the open transaction.",
+    "below it. The listing is not atomic. In a transaction, use `Scan --keys` instead.",
     ("Ls", "Ls user:", "Ls com.example. --delimiter ."),
     forms=_NAMES,
-    in_transaction=InTransaction.BESIDE,
     topic="Ranges",
 )
 WHERE = Command(

@@ -10,8 +10,8 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count
-from raftkv.cli.commands.data.browsing import DELIMITER, note_if_in_transaction
+from raftkv.cli.command_table import Argument, Call, Command, Option, parse_count
+from raftkv.cli.commands.data.browsing import DELIMITER
 from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Lines, Result
@@ -38,7 +38,6 @@ class Node(NamedTuple):
 
 async def tree(session: Session, call: Call) -> Result:
     """Return the names below PREFIX, depth first."""
-    note_if_in_transaction(session, call)
     prefix = call.words[0] if call.words else b""
 
     async def nodes() -> AsyncIterator[Node]:
@@ -127,13 +126,12 @@ TREE = Command(
     (Argument("PREFIX", required=False, completes="keys"),),
     (Option(("-L", "--depth"), "draw at most N levels", parse_count, "N", variable=False), DELIMITER),
     "The names are those of Ls. A key that ends with a delimiter shares the line of its subtree. The listing is not\n"
-    "atomic, and not part of the open transaction.",
+    "atomic. In a transaction, use `Scan --keys` instead.",
     ("Tree", "Tree app/ --depth 2"),
     forms=Forms(
         plain=_line,
         json=lambda node: {"name": json_bytes(node.name.name), "is_prefix": node.name.is_prefix, "depth": node.depth},
         coloured=_coloured,
     ),
-    in_transaction=InTransaction.BESIDE,
     topic="Trees",
 )
