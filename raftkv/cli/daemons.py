@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.printers import settle_stdout
@@ -87,11 +89,29 @@ class Seconds(click.ParamType[float]):
             self.fail(str(error), param, ctx)
 
 
+_NEVER_EMPTY = frozenset({"--data-dir", "--auth", "--cluster-key", *TLS_OPTIONS, "--https-cert", "--https-key"})
+"""With the required options, these select a cluster or protect it. For any other, an empty variable counts as unset."""
+
+
+class _NeverEmpty(click.Option):
+    """Refuses an empty value or variable. click would take the latter for unset, and use the default."""
+
+    def consume_value(self, ctx: click.Context, opts: Mapping[str, Any]) -> tuple[Any, ParameterSource]:
+        value, source = super().consume_value(ctx, opts)
+        if value == "":
+            advice = "give it a value" if self.required else "give it a value, or omit it"
+            raise click.UsageError(f"{self.opts[0]} is empty; {advice}", ctx)
+        if source is not ParameterSource.COMMANDLINE and os.environ.get(str(self.envvar)) == "":
+            raise click.UsageError(f"{self.envvar} is empty; give it a value, or unset it", ctx)
+        return value, source
+
+
 def option(*names: str, variable: str = "", **details: Any) -> Callable[[F], F]:
     """Return a click option that an environment variable can set, too. Help shows the variable and the default."""
     longest = next(name for name in names if name.startswith("--"))
     variable = variable or "RAFTKV_" + longest[2:].upper().replace("-", "_")
-    return click.option(*names, envvar=variable, show_envvar=True, show_default=True, **details)
+    kind = _NeverEmpty if longest in _NEVER_EMPTY or details.get("required") else click.Option
+    return click.option(*names, cls=kind, envvar=variable, show_envvar=True, show_default=True, **details)
 
 
 def _to_ms(context: click.Context, parameter: click.Parameter, seconds: float | None) -> int | None:

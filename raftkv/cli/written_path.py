@@ -7,14 +7,13 @@ from typing import Any
 
 import click
 
-from raftkv.cli.output.printers import note
 from raftkv.protocol.local_paths import check_local
 
 
 class WrittenPath(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if value == "" and not self.file_okay:
-            note("raftkv: warning: an empty directory name selects the current directory; the explicit form is `.`")
+        if value == "":  # pathlib would make it the current directory
+            self.fail("the path is empty; is a shell variable unset?", param, ctx)
         try:
             check_local(os.fsdecode(value))  # before pathlib drops a leading ./
         except ValueError as error:

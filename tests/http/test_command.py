@@ -21,7 +21,7 @@ NOWHERE = ("--controllers", "127.0.0.1:9")
         (("--allow-host", "https://kv"), "'https://kv' is not a host name"),
         (("--allow-host", "*"), "'*' is not a host name"),
         (("--https-cert", "a.pem"), "must be given together"),
-        (("--https-cert", "", "--https-key", ""), "--https-cert : No such file"),
+        (("--https-cert", "", "--https-key", ""), "--https-cert is empty"),
         (("--https-cert", __file__, "--https-key", __file__), f"--https-cert {__file__}: the file contains no PEM"),
         (("--user", "admin"), "No such option"),
     ],

@@ -44,8 +44,6 @@ def _directory(given: Path | None) -> Path:
 
     Raises UsageError if the path begins with a home directory that isn't known.
     """
-    if given is None and os.environ.get("RAFTKV_DATA_DIR") == "":
-        note("raftkv: warning: an empty RAFTKV_DATA_DIR selects the default cluster; the explicit form is to unset it")
     try:
         directory = (given or Path(local_data_dir())).expanduser()
     except RuntimeError:
