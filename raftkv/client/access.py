@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from raftkv.client.settings import TLS_KEYS, BadSettings, local_controllers, local_data_dir
+from raftkv.client.settings import FILE_KEYS, TLS_KEYS, BadSettings, local_controllers, local_data_dir
 from raftkv.protocol.limits import SECRET_BYTES_MAX
 
 TYPE_CHECKING = False
@@ -46,6 +46,7 @@ class Access:
         `given` are the options or arguments, and `ambient` the environment and the settings file. A cluster key in
         `given` overrides a user in a later source; otherwise a user overrides a key.
         """
+        _refuse_empty(given, ambient)
         sources = [*given, *ambient]
         secure = secure_local_dir(controllers)
         cert, key, ca = (_first(sources, name) for name in TLS_KEYS)
@@ -112,6 +113,17 @@ def secure_local_dir(controllers: Collection[str]) -> str | None:
         return None
     is_secure = os.path.exists(os.path.join(directory, "admin.secret"))
     return directory if is_secure and len(controllers) > 0 and set(controllers) <= set(local_controllers()) else None
+
+
+def _refuse_empty(given: Sequence[Source], ambient: Sequence[Source]) -> None:
+    """Ignoring an empty setting, which probably comes from an unset variable, would change the user or turn TLS off."""
+    has_secret = any(_first(given, name) for name in ("password", "password_file", "cluster_key"))
+    for name in ("user", "password", *FILE_KEYS):
+        if any(source.get(name) == "" for source in given):
+            raise BadSettings(f"the value for {name} is empty; specify one, or omit the option or argument")
+        is_overridden = _first(given, name) or (has_secret and name not in TLS_KEYS)
+        if not is_overridden and any(source.get(name) == "" for source in ambient):  # the file has no empty values
+            raise BadSettings(f"RAFTKV_{name.upper()} is empty; give it a value, or unset it")
 
 
 def _first(sources: Sequence[Source], name: str) -> Any:

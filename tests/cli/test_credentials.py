@@ -52,19 +52,20 @@ def test_the_fast_path_logs_in_without_slow_imports(world):
     [
         ("put other v", True, 1, "permission denied: user 'app' has no write permission on 'other'"),
         ("put app/k v", "wrong", 1, "not authenticated: wrong user name or secret"),
-        ("put app/k v", "", 2, "the user has no password; set RAFTKV_PASSWORD"),
+        ("put app/k v", None, 2, "the user has no password; set RAFTKV_PASSWORD"),
+        ("put app/k v", "", 2, "RAFTKV_PASSWORD is empty"),
         ("put app/k v --password-file /dev/stdin", "", 0, ""),
         ("put other v --password-file /dev/stdin", "", 1, "permission denied"),
         ("put app/k - --password-file /dev/stdin", "", 2, "standard input can't supply both"),
         ("put other v --cluster-key KEY", True, 0, ""),
         ("put app/k v --password=SECRET", "", 2, "unknown option"),
-        ("help", "", 0, ""),
+        ("help", None, 0, ""),
     ],
 )
 def test_raftkv_kv(world, line, password, code, message):
     arguments = line.replace("KEY", world.cluster.cluster_key).replace("SECRET", world.secret).split()
-    password = world.secret if password is True else password
-    ran = world.run("raftkv-kv", *arguments, stdin=world.secret.encode(), RAFTKV_PASSWORD=password)
+    variables = {} if password is None else {"RAFTKV_PASSWORD": world.secret if password is True else password}
+    ran = world.run("raftkv-kv", *arguments, stdin=world.secret.encode(), **variables)
     assert ran.code == code
     assert message in ran.err
     assert world.secret[:20] not in ran.err

@@ -56,6 +56,17 @@ def test_precedence(given, variables, file, expected):
     assert {name: value for name, value in vars(found).items() if value and name != "tls"} == expected
 
 
+@pytest.mark.parametrize("name", ["user", "password", "password_file", "cluster_key", "tls_cert", "tls_key", "tls_ca"])
+def test_empty_setting_does_not_fall_back_to_another_user_or_to_no_tls(name, monkeypatch):
+    with pytest.raises(BadSettings, match=f"the value for {name} is empty"):
+        Access([A], [{name: ""}], [{"user": "root", "password_file": "f"}])
+    Access([A], [{name: "overrides"}], [{name: ""}])
+    monkeypatch.setenv("RAFTKV_CONTROLLERS", A)
+    monkeypatch.setenv(f"RAFTKV_{name.upper()}", "")
+    with pytest.raises(raftkv.BadRequest, match=f"RAFTKV_{name.upper()} is empty; give it a value, or unset it"):
+        login()
+
+
 def test_contradictions_are_errors():
     with pytest.raises(BadSettings, match="either a user or the cluster key"):
         Access([A], [{"user": "a", "cluster_key": "k"}], [])

@@ -74,7 +74,7 @@ def test_install(cluster, users):
     cluster.follow("secret app")
     applications.start_client(cluster)
     status, output = cluster.attempt(
-        "kubectl -n raftkv exec client -- env RAFTKV_USER= RAFTKV_PASSWORD_FILE= raftkv-kv get k"
+        "kubectl -n raftkv exec client -- env -u RAFTKV_USER -u RAFTKV_PASSWORD_FILE raftkv-kv get k"
     )
     assert status == 1, output
     ballast = "".join(f"put weight-{number} {secrets.token_hex(4_000)}\n" for number in range(2_000))

@@ -67,10 +67,12 @@ class Drill:
             folder = pki / "hosts" / node.host
             node.environment = variables((folder / "daemon.env").read_text().replace("/etc/raftkv/secure", str(folder)))
         cluster.environment |= variables((pki / "admin.env").read_text())
+        key = cluster.environment.pop("RAFTKV_CLUSTER_KEY")
         cluster.login = {"ssl": client_context(None, None, str(pki / "ca.pem")), "cluster_key": pki / "cluster.key"}
         self.power_on(*cluster.nodes[:3])
-        keyless = cluster.run("raftkv-ctl", "init", RAFTKV_CLUSTER_KEY="")
+        keyless = cluster.run("raftkv-ctl", "init")
         assert keyless.code == 1 and "--cluster-key" in keyless.err, keyless
+        cluster.environment["RAFTKV_CLUSTER_KEY"] = key
         cluster.ctl("init", "--groups", "2", "--shards", "12")
         self._secret = cluster.ctl("secret", "app").strip()
         cluster.ctl("allow", "app", "write")
