@@ -12,6 +12,7 @@ from contextlib import closing
 
 from raftkv.cli.files.compression import compression_of
 from raftkv.cli.files.dialects import TEXT_HEADER, decode_text, decode_tsv, encode_text, encode_tsv
+from raftkv.cli.files.framing import encode_export_end, encode_export_header
 from raftkv.cli.files.json_pairs import encode_jsonl
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import FORMATS, Stated
@@ -42,20 +43,27 @@ COMPRESSIONS = (lambda data: gzip.compress(data, 1, mtime=0), zstd.compress)
 
 def seeds():
     pairs = [(b"a", b"1\n\\\xff", None), (b"b", "é ".encode(), 1_900_000_000_000)]
-    files = [
-        head + b"".join(encode(*pair) + b"\n" for pair in pairs)
-        for head, encode in ((b"", encode_tsv), (TEXT_HEADER + b"\n", encode_text), (b"", encode_jsonl))
-    ]
+    tsv, text, jsonl = (
+        b"".join(encode(*pair) + b"\n" for pair in pairs) for encode in (encode_tsv, encode_text, encode_jsonl)
+    )
     table = 'Title\r\n\r\nid,name\r\n1,"a,""b""\nc"\r\n2,d\r\n'
-    files += [table.encode(encoding) for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-32")]
-    files += [b"sep=;\nkey; value; x\na; 1,5; \n", b"a|1\rb|2\r", b'a\tC:\\dir\\x0a\nb\t{"c": "\\""}\n', b'a\t"b"\n']
-    files += [compress(files[0]) * 2 for compress in COMPRESSIONS]
+    named = Stated(key="id", value="name")
+    for stated, file in (
+        *((Stated("tsv"), file) for file in (tsv, *(compress(tsv) * 2 for compress in COMPRESSIONS))),
+        *((named, table.encode(encoding)) for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-32")),
+        (Stated("csv"), b"sep=;\nkey; value; x\na; 1,5; \n"),
+        (Stated("csv"), b"a|1\rb|2\r"),
+        (Stated("scan"), b'a\tC:\\dir\\x0a\nb\t"b"\n'),
+        (Stated("consul"), b'[{"key": "a", "flags": 1, "value": "Yg=="}]'),
+    ):
+        yield bytes([OPTIONS.index(stated), 0, len(file) % 2]) + file
+    files = [TEXT_HEADER + b"\n" + text, jsonl, b'a\tC:\\dir\\xc3\\xa9\nb\t{"c": "\\q"}\n']
+    files.append(b"%b\n%b%b\n" % (encode_export_header(), jsonl, encode_export_end(len(pairs))))
     entry = {"key": "YQ==", "create_revision": 1, "mod_revision": 2, "value": "Yg==", "lease": 1}
     for lines in (
         [{"a": 1.5, "b": None, "c": {"b64": "/w=="}}],
         [[{"key": {"$oid": "1"}, "value": [1]}, {"key": 2, "value": True}]],
-        [{"header": {"cluster_id": 1}, "kvs": [entry], "more": True, "count": 1}],
-        [[{"key": "a", "flags": 1, "value": "Yg=="}]],
+        [{"header": {"cluster_id": 1}, "kvs": [entry], "more": False, "count": 1}],
         [{"key": "l", "type": "list", "length": 2, "offset": offset, "elements": ["a"]} for offset in (0, 1)],
         [{"key": "h", "type": "hash", "elements": [["f", {"b64": "/w=="}]], "expires_unix_ms": 1}],
         [{"key": "s", "type": "set", "elements": ["a"]}, {"key": "z", "type": "zset", "elements": [["a", "inf"]]}],

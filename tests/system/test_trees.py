@@ -98,7 +98,7 @@ def test_snapshots_see_only_whole_trees(cluster, tmp_path):
             for generation in range(1, ROUNDS + 1):
                 here, there = ("t/b/", "t/a/")[generation % 2], ("t/a/", "t/b/")[generation % 2]
                 source.write_text("".join(f"{name}\t{value}\n" for name, value in tree_of(generation).items()))
-                options = ("--format", "tsv", "--prefix", here, "--atomic", "--prune", "--yes")
+                options = ("--format", "tsv", "--prefix", here, "--atomic", "--prune", "--yes", "--trust-end")
                 until_committed(cluster, kv, seen, "import", str(source), *options)
                 until_committed(cluster, kv, seen, "mv", "-r", here, there)
         assert dict(kv.scan(there)).keys() == {f"{there}{name}".encode() for name in tree_of(ROUNDS)}

@@ -34,7 +34,7 @@ def test_imports_and_restores_are_undone_after_a_migration_and_a_crash(cluster, 
         began = time.time()
         for run, arguments in (
             (cluster.kv, imported),
-            (cluster.kv, (*imported, "--atomic", "--prune", "--yes")),
+            (cluster.kv, (*imported, "--atomic", "--prune", "--yes", "--trust-end")),
             (cluster.ctl, ("restore", backup, "--key", "a/01", "--overwrite")),
             (cluster.ctl, ("restore", backup, "--only", "a/", "--overwrite")),
         ):

@@ -119,7 +119,7 @@ def recognise(part: FirstPart, stated: Stated, from_line: int = 1, named: str | 
         if from_line > 1:
             raise Unreadable(f"{form} files are read whole: omit --from-line")
         return Reading(DocumentRecords(form), DOCUMENTS[form])
-    if form == UNDECLARED and (header := likely_header(part.text, is_whole=part.is_whole)) >= from_line:
+    if form == UNDECLARED and (header := likely_header(part.text, is_whole=part.is_whole)) >= max(1, from_line):
         raise Unreadable("this line may be a header or data: --header skips it, --format tsv stores it", header)
     return Reading(LineRecords(form, from_line, trusts_end=stated.trusts_end), _LINES[form])
 
@@ -131,7 +131,7 @@ _LINES = {
     "scan": "KEY<TAB>VALUE per line, with literal backslashes (scan)",
 }
 _JSON = re.compile(rb'\s*(?:\{\s*(?:"|\}|\Z)|\[\s*(?:[\[{"\]]|\Z))')
-_PAIR_HEADER = re.compile(rb'(?i)"?key"?[,;|] ?"?value"?')
+_PAIR_HEADER = re.compile(rb'(?i)"?key"?[,;|\t] ?"?value"?')
 _MAY_BEGIN_DOCUMENT = re.compile(rb"=|:\s|:\Z|\A\s*(?:#|\[|---)")
 """Spares other files the time that it takes to load three parsers."""
 
@@ -165,7 +165,7 @@ def _form_of(part: FirstPart, stated: Stated, named: str | None) -> str:
         named == "csv" and not (has_tabs and separator_of(part.text, is_whole=part.is_whole) == "\t")
     ):
         return "csv"
-    if named is None and _PAIR_HEADER.fullmatch(lines[0]):
+    if _PAIR_HEADER.fullmatch(lines[0]) and (named == "csv" or (named is None and b"\t" not in lines[0])):
         return "csv"
     if named is None and _MAY_BEGIN_DOCUMENT.search(lines[0].partition(b"\t")[0]):
         text = part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1]

@@ -130,6 +130,7 @@ AB: Found = [(b"a", b"x, 1"), (b"b", b'say "hi"')]
         ("A.CSV.gz", b"key, value\na, 1\n", [(b"a", b"1")], "leading spaces are removed"),
         ("-", b'key,value\na,"x, 1"\nb,"say ""hi"""\n', AB, "a table with commas (csv)"),
         ("a.csv", b'sep=;\nkey;value\na;"x, 1"\nb;"say ""hi"""\n', AB, "a table with semicolons (csv)"),
+        ("a.csv", b'key\tvalue\na\t"x, 1"\n', AB[:1], "a table with tabs (csv)"),
         ("a.csv", b"{user1}:a,1\n", [(b"{user1}:a", b"1")], "commas"),
         ("-", b'{"a": "x, 1", "b": "say \\"hi\\""}', AB, "with a member per key"),
         ("-", b'[{"key": "a", "value": "x, 1"}, {"key": "b", "value": "say \\"hi\\""}]', AB, "an array"),

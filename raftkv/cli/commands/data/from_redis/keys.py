@@ -115,24 +115,21 @@ class Database:
 
     async def records(self) -> AsyncIterator[list[Record]]:
         """Yield all records in batches, which may be empty. The parts of a collection are consecutive."""
-        cursor = None
-        while cursor != b"0":
-            scan = (b"SCAN", cursor or 0, b"COUNT", SCAN_KEYS)
-            # The second scan only saves a TYPE for each string. Redis before 6 refuses it.
-            (cursor, names), typed = await self._server.ask([scan, MayFail((*scan, b"TYPE", b"string"))])
+        page = await self._server.ask(_scans(b"0"))
+        while page:
+            (cursor, names), typed = page
             self.position += len(names)
-            await self._read_expiry(names)
+            now_ms = int(time.time() * 1000)
+            following = [] if cursor == b"0" else _scans(cursor)  # in the same pipeline, to save a round trip
+            replies = await self._server.ask([*((b"PTTL", name) for name in names), *following])
+            ttls, page = zip(names, replies, strict=False), replies[len(names) :]
+            self._expires_ms = {name: 0 if ttl_ms < 0 else now_ms + ttl_ms for name, ttl_ms in ttls if ttl_ms != -1}
             kinds, others = await self._kinds(names, typed[1] if typed else [])
             yield others
             async for records in self._strings([name for name, kind in kinds.items() if not kind]):
                 yield records
             async for records in self._collections({name: kind for name, kind in kinds.items() if kind}):
                 yield records
-
-    async def _read_expiry(self, names: list[bytes]) -> None:
-        now_ms = int(time.time() * 1000)
-        ttls = zip(names, await self._server.ask([(b"PTTL", name) for name in names]), strict=True)
-        self._expires_ms = {name: 0 if ttl_ms < 0 else now_ms + ttl_ms for name, ttl_ms in ttls if ttl_ms != -1}
 
     async def _kinds(self, names: list[bytes], strings: list[bytes]) -> tuple[dict[bytes, int], list[Record]]:
         """Return the keys to read with their types, and the records of those that are refused or gone."""
@@ -227,6 +224,12 @@ class Database:
         remark = _HYPERLOGLOG if value and value[:4] == b"HYLL" else ""
         size_bytes += len(key) + len(value or b"")
         return Record(key, value, 0, 0, size_bytes, self.position, expires_ms, remark, part, refusal, len(self._prefix))
+
+
+def _scans(cursor: bytes) -> list[Command]:
+    """The second scan only saves a TYPE for each string. Redis before 6 refuses it."""
+    scan = (b"SCAN", cursor, b"COUNT", SCAN_KEYS)
+    return [scan, MayFail((*scan, b"TYPE", b"string"))]
 
 
 def _grouped(sized: list[tuple[T, int]]) -> Iterator[list[T]]:
