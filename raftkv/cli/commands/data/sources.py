@@ -29,6 +29,7 @@ from raftkv.cli.files.tables import SEPARATORS
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
+from raftkv.protocol.levels import DATABASES_PREFIX
 
 if TYPE_CHECKING:
     from raftkv.cli.commands.data.from_redis.source import RedisSource
@@ -169,6 +170,7 @@ def _open(session: Session, command: str, name: bytes) -> int:
 def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: bytes) -> Iterator[Record]:
     """Yield the records that are not skipped, with `prefix` in place of the --strip-prefix. Raises Unreadable."""
     stripped = call.options.get("strip_prefix", b"")
+    is_in_database = "db" in call.options or prefix.startswith(DATABASES_PREFIX)
     for record in records:
         if remarks.is_plain(record):
             if not prefix and not stripped:
@@ -180,6 +182,8 @@ def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: by
             at = record.database_bytes
             if not record.key.startswith(stripped, at):
                 raise Unreadable(f"the key {show_word(record.key[at:], 200)} lacks the --strip-prefix", record.line)
+            if is_in_database and (at or record.key.startswith(DATABASES_PREFIX, len(stripped))):
+                raise Unreadable(f"{record.place} already belongs to a Redis database: omit --db")
             key = record.key[:at] + prefix + record.key[at + len(stripped) :]
             record = record._replace(key=key, size_bytes=len(prefix) + record.size_bytes)
         try:
@@ -273,7 +277,7 @@ FILE_OPTIONS = (
         parse_bytes,
         "P",
         variable=False,
-        if_empty="removes nothing from the keys",
+        if_empty="remove nothing from the keys; omit it if that is meant",
     ),
     Option(
         ("--hidden",),

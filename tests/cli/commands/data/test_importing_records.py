@@ -76,3 +76,12 @@ def test_duplicates_are_reported_within_the_window(load, monkeypatch) -> None:
     monkeypatch.setattr(remarks, "REMEMBERED_KEYS", 2)
     _, pairs, said = load(b"".join(b"%c\t%d\n" % (key, line) for line, key in enumerate(b"abcdbefga", 1)))
     assert pairs["b"] == "5" and ": line 5: duplicate key" in said
+
+
+def test_a_key_does_not_get_the_prefixes_of_two_databases(tmp_path, capsys) -> None:
+    shell, file, database = Shell(), tmp_path / "file", "\udcffredis-db{}:".format
+    file.write_bytes(b"\\xffredis-db2:k\tv\n")
+    words = "import", file, "--format", "tsv", "--prefix", database(3)
+    assert (run(shell, *words), stored(shell)) == (2, {})
+    assert "already belongs to a Redis database: omit --db" in capsys.readouterr().err
+    assert (run(shell, *words, "--strip-prefix", database(2)), stored(shell)) == (0, {b"\xffredis-db3:k": b"v"})
