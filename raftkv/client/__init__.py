@@ -26,6 +26,7 @@ Internal modules:
 
     settings, access   locate the cluster, and select the TLS files and credentials; also for the CLI
     direct, hedging    the fast path: a first attempt on a blocking socket, and dialling several replicas at once
+    multi_get          reads several keys atomically
     writes, batches    build the command for a write, and group writes by shard or group
     collections        requests on hashes, lists, sets, sorted sets and streams
     tracing            OpenTelemetry spans; imported only if the program has a tracer provider

@@ -29,17 +29,16 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks, items_of
+from raftkv.client.multi_get import KEYS_AT_ONCE, MultiGet, decode_entry
 from raftkv.client.ranges.deleting import PrefixDeletion
 from raftkv.client.ranges.groups import PAGE_BYTES_MAX
 from raftkv.client.ranges.names import Name, delimiters_of, name_batches
-from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, Scanner, Tally, key_range, strings_in
+from raftkv.client.ranges.scan import Scanner, Tally, key_range, strings_in
 from raftkv.client.ranges.selection import OMITTED, prefix_to_change, range_to_delete
-from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, ClusterView, bad_reply
+from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, ClusterView
 from raftkv.client.rpc.retry import Call
-from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
-    Keys,
     Value,
     Values,
     as_key,
@@ -47,7 +46,6 @@ from raftkv.client.values import (
     as_value,
     check_version,
     decode_value,
-    decode_values,
     expiring,
 )
 from raftkv.machines.commands.base import NO_SESSION
@@ -57,8 +55,7 @@ from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.error_texts import CLEARS_RETAINED
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
-from raftkv.protocol.frames import first_fields
-from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Exists, Get, Gets, KeysRead, ReadRequest
+from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Get, ReadRequest
 
 if TYPE_CHECKING:
     import ssl
@@ -78,10 +75,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-KEYS_OF_REQUEST = 512
-KEYS_AT_ONCE = 64
-"""`get_many` and `existing` ask for so many keys with one request, and get so many concurrently where they have to."""
-
 
 class RaftKV:
     """The asyncio client of the store, created by `raftkv.connect_async`. It is bound to one event loop.
@@ -98,6 +91,9 @@ class RaftKV:
     Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes. Durations are seconds, or a
     `timedelta`.
     """
+
+    _is_pinned = False
+    """Whether all reads go to a snapshot."""
 
     def __init__(
         self,
@@ -171,7 +167,8 @@ class RaftKV:
         key = as_key(key)
         call = self._cluster.call("get", key)
         with self._cluster.span("trace", key):
-            return await self._read(call, Get(TYPED, await self._shard_of(call, key), key), _trace)
+            entry = await self._read(call, Get(TYPED, await self._shard_of(call, key), key), decode_entry)
+        return (True, entry.version) if isinstance(entry, Value) else (False, entry.trace)
 
     async def put(
         self,
@@ -243,26 +240,21 @@ class RaftKV:
     async def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
 
-        The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
-        each key is read linearizably, but a transaction may commit between two reads. Raise WrongType if one of the
-        keys holds a collection.
+        The dict's keys are bytes, but lookups also accept str. Raise WrongType if one of them holds a collection.
+
+        The read is atomic: it never shows part of a transaction. Keys of several groups take a second round trip. After
+        repeated conflicts, or for more than 10,000 keys, this takes a `snapshot`, or raises Unavailable if it can't.
+        With `atomic=False` each key is read linearizably, but a transaction may commit between two reads.
         """
         wanted = as_keys(keys)
         with self._cluster.span("get_many", keys=len(wanted)):
-            found = await self._read_many("get", Gets, wanted, _values, self.get)
-        return Values((key, value) for key in wanted if (value := found[key]) is not None)
+            return await MultiGet(self._cluster, self._read, wanted, is_pinned=self._is_pinned).values(atomic)
 
     async def existing(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> set[bytes]:
-        """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
-
-        async def exists(key: bytes) -> bool:
-            is_there, _ = await self.trace(key)
-            return is_there
-
+        """Return the subset of `keys` that exist, whatever their types. This is atomic, as `get_many` is."""
         wanted = as_keys(keys)
         with self._cluster.span("existing", keys=len(wanted)):
-            found = await self._read_many("exists", Exists, wanted, _flags, exists)
-        return Keys(key for key, is_there in found.items() if is_there)
+            return await MultiGet(self._cluster, self._read, wanted, is_pinned=self._is_pinned).existing(atomic)
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
     async def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | timedelta | None = None) -> None: ...
@@ -807,35 +799,6 @@ class RaftKV:
     def _scanner(self, keys: KeyRange, keys_only: bool = False, is_typed: bool = False) -> Scanner:
         return Scanner(self._cluster, self._read, keys, keys_only=keys_only, is_typed=is_typed)
 
-    async def _read_many(
-        self,
-        name: str,
-        kind: type[KeysRead],
-        keys: list[bytes],
-        decode: Callable[[Any], list[T]],
-        read_one: Callable[[bytes], Coroutine[Any, Any, T]],
-    ) -> dict[bytes, T]:
-        """Return the answer of a `kind` for each key. `read_one` gets those that a group leaves out of its reply."""
-        shard_map = await self._cluster.router.shard_map(self._cluster.call(name, None))
-        found: dict[bytes, T] = {}
-
-        async def ask(some: list[bytes]) -> None:
-            def answers_in(body: Any) -> list[T]:
-                if type(body) is not list or len(body) > len(some):
-                    raise bad_reply(name)
-                return decode(body)
-
-            call, shard = self._cluster.call(name, some[0]), shard_of(some[0], shard_map.shards)
-            answers = await self._read(call, kind(NO_FLAGS, shard, some), answers_in)
-            # A group leaves out the keys that it would have to wait for, has no longer, or can't fit into the reply.
-            answers += await gather_ordered((read_one(key) for key in some[len(answers) :]), KEYS_AT_ONCE)
-            found.update(zip(some, answers, strict=True))
-
-        owners, shards = shard_map.owners, shard_map.shards
-        requests = split_by_group(keys, lambda key: owners[shard_of(key, shards)], KEYS_OF_REQUEST)
-        await gather_ordered((ask(some) for _, some in requests), FIRST_PAGES_AT_ONCE)
-        return found
-
     async def _put_chunk(
         self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | timedelta | None
     ) -> None:
@@ -857,24 +820,3 @@ class RaftKV:
                 await writer.finish()
             finally:
                 await writer.cancel()
-
-
-def _trace(body: Any) -> tuple[bool, int]:
-    """Return the result of `RaftKV.trace`, made from the reply to a get."""
-    found, version = decode_value(body)
-    if found is not None:
-        return True, version
-    _, _, deletion = first_fields(body, 3)
-    if type(deletion) is not int:
-        raise bad_reply("a get")
-    return False, deletion
-
-
-def _values(body: object) -> list[Value | None]:
-    return [value for value, _ in decode_values(body)]
-
-
-def _flags(body: list[Any]) -> list[bool]:
-    if not {*map(type, body)} <= {bool}:
-        raise bad_reply("exists")
-    return body

@@ -26,6 +26,8 @@ T = TypeVar("T")
 class _PinnedKV(RaftKV):
     """A client whose reads go to `pins`. It shares the connections of `kv`, and must not write."""
 
+    _is_pinned = True
+
     def __init__(self, kv: RaftKV, pins: Pins) -> None:
         self._cluster = kv._cluster
         self.pins = pins
@@ -60,7 +62,7 @@ class Snapshot:
 
     async def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
         """Like the client's `get_many`, but atomic whatever `atomic` is."""
-        return await self._view.get_many(keys, atomic=False)
+        return await self._view.get_many(keys)
 
     def scan(
         self,

@@ -195,15 +195,17 @@ class SyncRaftKV:
     def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
 
-        The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
-        each key is read linearizably, but a transaction may commit between two reads. Raise WrongType if one of the
-        keys holds a collection.
+        The dict's keys are bytes, but lookups also accept str. Raise WrongType if one of them holds a collection.
+
+        The read is atomic: it never shows part of a transaction. Keys of several groups take a second round trip. After
+        repeated conflicts, or for more than 10,000 keys, this takes a `snapshot`, or raises Unavailable if it can't.
+        With `atomic=False` each key is read linearizably, but a transaction may commit between two reads.
         """
         wanted = as_keys(keys)  # an iterator runs here: it may use the client
         return self._runner.run(self._kv.get_many(wanted, atomic=atomic))
 
     def existing(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> set[bytes]:
-        """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
+        """Return the subset of `keys` that exist, whatever their types. This is atomic, as `get_many` is."""
         return self._runner.run(self._kv.existing(as_keys(keys), atomic=atomic))
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection, Handlers
-from raftkv.daemons.replica.prefetch import ITEM_BYTES, Prefetcher
+from raftkv.daemons.replica.prefetch import ITEM_BYTES, ROWS_MIN, Prefetcher
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
@@ -107,6 +107,9 @@ class ReadRequests:
 
     def _handle_headers(self, client: ClientConnection, request_id: int, request: KeysRead) -> None:
         """Prefetch the rows of a request that reads many keys, but not their values."""
+        if len(request.keys) < ROWS_MIN:  # they are not prefetched, so don't locate their rows
+            self._handle(client, request_id, request)
+            return
         rows, reading = self._machine.planner.rows_of(request.keys), (client, request_id, request, 0.0)
         self._prefetcher.add_headers(rows, client, 0, self._after_headers, reading)
 
