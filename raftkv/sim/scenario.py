@@ -106,6 +106,8 @@ class TxnPlan:
     """How many more scan ranges, in transactions and snapshots (`workloads/range_workload.py`)."""
     task_users: int = 0
     """How many more run several tasks in each transaction or snapshot (`workloads/task_workload.py`)."""
+    multi_get_users: int = 0
+    """How many more read several keys with `get_many` and `existing` (`workloads/multi_get_workload.py`)."""
     lists: int = 8
     elements: int = 10_000
     accounts: int = 6

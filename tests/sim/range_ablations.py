@@ -34,7 +34,7 @@ RANGES = replace(
     operations_min=0,
     faults_min=0,
     backups=BackupPlan(),
-    transactions=replace(_WHOLE.transactions, think_s=(0.02, 0.05), task_users=0),
+    transactions=replace(_WHOLE.transactions, think_s=(0.02, 0.05), task_users=0, multi_get_users=0),
     nemesis=replace(_WHOLE.nemesis, faults={"clog": 1.0, "slow_disk": 1.0, "move": 1.0}),
 )
 """A short and dense form of the scenario."""

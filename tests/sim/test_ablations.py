@@ -30,6 +30,7 @@ from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
 from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
+from tests.sim.multi_get_ablations import MULTI_GET_ABLATIONS
 from tests.sim.prefix_ablations import PREFIX_ABLATIONS
 from tests.sim.queue_ablations import QUEUE_ABLATIONS
 from tests.sim.range_ablations import RANGE_ABLATIONS
@@ -54,6 +55,7 @@ ABLATIONS = (
     | COUNTER_ABLATIONS
     | PREFIX_ABLATIONS
     | RANGE_ABLATIONS
+    | MULTI_GET_ABLATIONS
     | AUTH_ABLATIONS
     | WATCH_ABLATIONS
     | SALVAGE_ABLATIONS
@@ -142,6 +144,7 @@ LIKELY_SEEDS = {
     "votes before the floor count as later": 2,
     "journal records age during an outage": 12,
     "groups serve before the restore is complete": 2,
+    "get_many takes several replies for one": 2,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 

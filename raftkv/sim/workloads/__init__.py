@@ -12,6 +12,8 @@ counter_workload  increments
 prefix_workload   scans, counts and deletions of prefixes
 range_workload    scans in transactions and snapshots
 task_workload     several tasks in one transaction or snapshot; transaction_calls has their random calls
+multi_get_workload
+                  atomic reads of several named keys
 backup_workload   a client that takes backups, each checked as a read of every key
 restore_workload  an interrupted restore, and a client that checks its atomicity
 """

@@ -31,6 +31,7 @@ ROOM_KEYS = 12
 ROOM_FULL = 5
 TOKEN = b"token"
 TOKEN_EXISTS = b"t-exists"
+TOKEN_KEYS = [b"t/%d" % number for number in range(20)]
 SEATS = 2
 TTL_S = (0.05, 1.5)
 IDLE_S = (0.002, 0.2)
@@ -100,10 +101,10 @@ class RangeUser(TxnUser):
         for key in _tokens([pair async for pair in txn.scan(b"t/")]):
             await txn.delete(key)
         await txn.put(TOKEN_EXISTS, b"")
-        await txn.put(b"t/%d" % self._rng.randrange(20), TOKEN)
+        await txn.put(self._rng.choice(TOKEN_KEYS), TOKEN)
 
     async def _add_noise(self) -> None:
-        key = b"t/%d" % self._rng.randrange(20)
+        key = self._rng.choice(TOKEN_KEYS)
         with suppress(RaftKVError):
             if self._rng.random() < 0.5:
                 await self._kv.put(key + b"e", b"", ttl_s=draw(self._rng, TTL_S))

@@ -20,6 +20,7 @@ from raftkv.sim.scenario import WorkPlan, draw
 from raftkv.sim.workloads.counter_workload import CounterRecorder, CounterUser
 from raftkv.sim.workloads.expiry_workload import ExpiryRecorder, ExpiryUser
 from raftkv.sim.workloads.gateway_workload import GatewayUsers
+from raftkv.sim.workloads.multi_get_workload import MultiGetUser
 from raftkv.sim.workloads.range_workload import RangeUser
 from raftkv.sim.workloads.redis_user import Gateways, RedisUser
 from raftkv.sim.workloads.script_user import ScriptUser
@@ -133,12 +134,11 @@ class Workload:
         for _ in range(self.counters.plan.users):
             own = random.Random(rng.getrandbits(64))
             users.append(loop.create_task(self._count(CounterUser(process.host, kv, self.counters, own), own)))
-        for _ in range(self.transactions.plan.range_users):
+        txns = self.transactions.plan
+        counts = {RangeUser: txns.range_users, TaskUser: txns.task_users, MultiGetUser: txns.multi_get_users}
+        for kind in [kind for kind, count in counts.items() for _ in range(count)]:
             own = random.Random(rng.getrandbits(64))
-            users.append(loop.create_task(self._transact(RangeUser(process.host, kv, self.transactions, own), own)))
-        for _ in range(self.transactions.plan.task_users):
-            own = random.Random(rng.getrandbits(64))
-            users.append(loop.create_task(self._transact(TaskUser(process.host, kv, self.transactions, own), own)))
+            users.append(loop.create_task(self._transact(kind(process.host, kv, self.transactions, own), own)))
         if self.plan.messages:
             others = self._gateway_users
             for work in (others.subscribe, others.publish) if number else (others.subscribe, others.flush, others.scan):
