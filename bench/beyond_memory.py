@@ -69,7 +69,7 @@ class Workloads:
 
     async def get_many(self) -> None:
         keys = [self.key() for _ in range(100)]
-        found = await self.kv.get_many(keys)
+        found = await self.kv.get_many(keys, atomic=False)
         for key in keys:
             self.check(key, found.get(key))
 

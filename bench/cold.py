@@ -104,7 +104,7 @@ class Workload(NamedTuple):
 WORKLOADS = {
     "get": Workload(lambda c: c.kv.get(c.key())),
     "get-alone": Workload(lambda c: c.kv.get(c.key()), 1),
-    "get-many": Workload(lambda c: c.kv.get_many([c.key() for _ in range(100)])),
+    "get-many": Workload(lambda c: c.kv.get_many([c.key() for _ in range(100)], atomic=False)),
     "put-ttl": Workload(lambda c: c.kv.put(c.key(), os.urandom(VALUE_BYTES), ttl_s=3600)),
     "transaction": Workload(swap),
     "short-scan": Workload(lambda c: scan(c.kv, c.key(), 10)),

@@ -264,7 +264,7 @@ class Run:
 
     def check_counters(self) -> None:
         with self.cluster.client(TIMEOUT_S) as kv:
-            found = kv.get_many(self.background.counts)
+            found = kv.get_many(self.background.counts, atomic=False)
         for key in self.background.counts:
             self.background.check_counter(key, int(found[key].value) if key in found else 0)
         assert not self.background.wrong, self.background.wrong[:10]

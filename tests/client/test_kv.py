@@ -98,7 +98,7 @@ def test_which_of_many_keys_exist() -> None:
                     cluster.everywhere(1, rule)
                     cluster.everywhere(2, rule)
                 before = len(cluster.asked(Verb.READ))
-                assert await kv.existing([*keys, *keys]) == there
+                assert await kv.existing([*keys, *keys], atomic=False) == there
                 assert len(cluster.asked(Verb.READ)) - before == requests
                 for server in cluster.servers:
                     server.rules.clear()

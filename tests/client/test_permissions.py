@@ -172,6 +172,16 @@ def test_reads_of_a_snapshot_need_their_permission(world):
                 read()
 
 
+@pytest.mark.parametrize("keys_max", [1, 10], ids=["snapshot", "validated"])
+def test_an_atomic_read_of_several_groups_needs_only_read_on_its_keys(world, monkeypatch, keys_max):
+    monkeypatch.setattr("raftkv.client.multi_get.TXN_KEYS_MAX", keys_max)
+    keys, owners = [b"several/%d" % number for number in range(8)], world.admin.query().owners
+    assert len({owners[raftkv.shard_of(key, len(owners))] for key in keys}) == 2
+    world.kv.put_many(dict.fromkeys(keys, b""))
+    with raftkv.connect(world.controllers, **world.user(("read", "several/"))) as kv:
+        assert set(kv.get_many([*keys, b"several/absent"])) == kv.existing(keys) == set(keys)
+
+
 def test_a_journal_reveals_nothing_outside_the_grant(world, monkeypatch):
     """The rule covers all keys, and the secret ones share the shard and a transaction with the user's."""
     secret, replies, read = "secret{a}", [], raftkv.RaftKV._read

@@ -79,8 +79,6 @@ NOT_ATOMIC = {
     "changes",
     "count",
     "delete_prefix",
-    "existing",
-    "get_many",
     "ls",
     "put_many",
     "retain",
