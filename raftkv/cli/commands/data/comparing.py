@@ -68,9 +68,9 @@ async def _with_prefix(session: Session, call: Call) -> AsyncGenerator[Differenc
             text = describe(error, controllers=other.settings.controllers)
             raise LocalFailure(f"{call}: context {other.settings.cluster}: {text}", exit_code_of(error)) from None
         old, new = Side.scanned(here, call.words[0]), Side.scanned(there, call.words[-1])
-        if not await _has_keys(here, old.prefix) and not await _has_keys(there, new.prefix):
-            note(f"{session.settings.program}: {call}: warning: neither side has a key")
+        if old.prefix and not await _has_keys(here, old.prefix) and not await _has_keys(there, new.prefix):
             hint_at_glob(session, old.prefix)
+            raise LocalFailure(f"{call}: neither side has a key, so nothing was compared", ExitCode.NOT_FOUND)
         async for batch in await stack.enter_async_context(aclosing(matches(old, new, skips_equal=True))):
             for match in batch:
                 if not await is_equal(old, new, match):
@@ -112,8 +112,8 @@ DIFF = Command(
         *FILE_OPTIONS,
     ),
     "Compares the keys after their prefixes, in a snapshot of each cluster. The exit code is 0 if the sides are\n"
-    "equal, and 9 if not. In a pipe, prints `- KEY<TAB>VALUE` for PREFIX and `+ KEY<TAB>VALUE` for the other side,\n"
-    "escaped as by Scan. A terminal shows the changed lines.\n"
+    "equal, 9 if not, and 4 if neither of two prefixes has a key. In a pipe, prints `- KEY<TAB>VALUE` for PREFIX\n"
+    "and `+ KEY<TAB>VALUE` for the other side, escaped as by Scan. A terminal shows the changed lines.\n"
     "Keys also differ in their type, or if only one has a TTL. Expiry times are compared only with a file's.",
     ("Diff prod/ staging/", "Diff app/ --other-context standby", "Diff app/ --file conf/"),
     forms=DIFFERENCES,

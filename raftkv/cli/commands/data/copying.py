@@ -18,6 +18,7 @@ from raftkv.cli.output.results import Done, Lines, Result, count
 from raftkv.cli.words import escape_bytes, show_word
 from raftkv.client.ranges.names import DELIMITERS
 from raftkv.protocol.errors import BadRequest, RaftKVError, TargetExists, TooLarge
+from raftkv.protocol.limits import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -27,10 +28,8 @@ if TYPE_CHECKING:
 async def copy_keys(session: Session, call: Call) -> Result:
     """Copy or move a key, or all keys with a prefix."""
     copy = _copy_of(session, call)
-    if copy.target.endswith(DELIMITERS) != copy.source.endswith(DELIMITERS):
-        key = copy.source + b"KEY" * copy.recursive
-        names = f"{show_word(key)} becomes {show_word(copy.target_of(key))}"
-        note(f"{session.settings.program}: warning: only one of FROM and TO ends with / or :, so {names}")
+    if not call.options.get("bare_prefix"):
+        await _check_separators(session, call, copy)
     if call.options.get("dry_run"):
         return Lines(_planned(session, call, copy))
     number = (
@@ -39,6 +38,24 @@ async def copy_keys(session: Session, call: Call) -> Result:
         else len(await _atomic(session, call, copy))
     )
     return Done({"moved" if copy.moves else "copied": number})
+
+
+async def _check_separators(session: Session, call: Call, copy: Copy) -> None:
+    """Refuse a FROM or TO whose final / or : was probably forgotten."""
+    source, advice = copy.source, "add the separator, or --bare-prefix if you mean that"
+    if copy.target.endswith(DELIMITERS) != source.endswith(DELIMITERS):
+        key = source + b"KEY" * copy.recursive
+        names = f"{show_word(key)} would become {show_word(copy.target_of(key))}"
+        advice = advice if copy.recursive else "name both keys in full, or add --bare-prefix if you mean that"
+        raise UsageError(f"{call}: only one of FROM and TO ends with / or :, so {names}; {advice}")
+    if not copy.recursive or source.endswith(DELIMITERS) or len(source) == KEY_BYTES_MAX:
+        return
+    kv, trees = session.kv(call.options), [source + each for each in DELIMITERS]
+    if [name for tree in trees async for name in kv.ls(tree, limit=1)]:
+        others = [name async for name in kv.ls(source, limit=len(trees) + 2) if name not in (source, *trees)]
+        if others:
+            covers = f"FROM doesn't end with / or :, so it also covers {show_word(others[0])}"
+            raise UsageError(f"{call}: {covers}; {advice}")
 
 
 def _copy_of(session: Session, call: Call) -> Copy:
@@ -158,6 +175,7 @@ _ARGUMENTS = (Argument("FROM", completes="keys"), Argument("TO", completes="keys
 _OPTIONS = (
     Option(("-r", "--recursive"), "FROM and TO are prefixes: take all keys that begin with FROM", variable=False),
     Option(("--overwrite",), "replace targets that exist", variable=False),
+    Option(("--bare-prefix",), "accept a FROM or TO that seems to lack its final / or :", variable=False),
     Option(("--batches",), "with --recursive: take any number of keys, in resumable batches", variable=False),
     Option(("--dry-run",), "print each key and its target; write nothing", variable=False, forms=_STEPS),
 )

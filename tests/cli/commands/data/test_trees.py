@@ -56,18 +56,28 @@ def test_a_prefix_is_previewed_copied_and_moved(cli, stored, option):
         ("begin\nmv -r prod/ x/ --batches\ncommit", 2, "not allowed inside a transaction"),
         ("mv prod/ x/", 4, "use --recursive"),
         ("mv -r 'prod/*' x", 4, "not a glob pattern"),
-        ("mv -r prod/ x --dry-run", 0, "prod/KEY becomes xKEY"),
+        ("mv -r prod/ x", 2, "prod/KEY would become xKEY; add the separator, or --bare-prefix"),
+        ("mv prod/name x/", 2, "prod/name would become x/; name both keys in full"),
+        ("mv -r prod/ x --bare-prefix --dry-run", 0, "3 keys; nothing was written"),
         ("diff prod/", 2, "either with OTHER"),
         ("diff prod/ x/ --file f", 2, "either with OTHER"),
         ("diff prod/ x/ --format csv", 2, "--format only with --file"),
         ("diff prod/ --file missing", 2, "No such file"),
-        ("diff typo/ tpyo/", 0, "neither side has a key"),
+        ("diff typo/ tpyo/", 4, "neither side has a key"),
     ],
 )
 def test_a_mistake_is_named_and_writes_nothing(cli, stored, line, code, text):
     ran = cli(line)
     assert ran[0] == code and text in ran[2], ran
     assert stored() == PROD
+
+
+def test_a_prefix_without_its_separator_does_not_take_another_tree(cli, stored, blocking):
+    assert cli("cp -r prod x")[0] == 0
+    blocking.put("produce", "1")
+    code, _, err = cli("mv -r prod y")
+    assert code == 2 and "also covers produce" in err and stored() == PROD | under("x/") | {"produce": "1"}
+    assert cli("mv -r prod y --bare-prefix")[0] == 0 and stored() == under("x/") | under("y/") | {"yuce": "1"}
 
 
 def test_more_than_5000_keys_need_batches(cli, blocking):
