@@ -111,7 +111,7 @@ def read_batches(controllers: tuple[str, ...], keys: int, seconds: float) -> flo
     async def reader(kv: RaftKV, end_s: float) -> int:
         read = 0
         while time.monotonic() < end_s:
-            await kv.get_many([b"bulk/%09d" % random.randrange(keys) for _ in range(BATCH_KEYS)])
+            await kv.get_many([b"bulk/%09d" % random.randrange(keys) for _ in range(BATCH_KEYS)], atomic=False)
             read += BATCH_KEYS
         return read
 
@@ -147,7 +147,7 @@ def neighbours(cluster: Cluster, folder: Path, options: argparse.Namespace) -> N
     write_csv(folder / "pairs.csv", "bulk/", options.keys)
     jobs = {
         "control": control,
-        "import": partial(run, cluster, "kv", "import", folder / "pairs.csv", niceness=19),
+        "import": partial(run, cluster, "kv", "import", folder / "pairs.csv", "--overwrite", niceness=19),
         "export": partial(run, cluster, "kv", "export", "bulk/", "--format", "jsonl", niceness=19),
         "batch readers": batch_readers,
         "migrations": moves,

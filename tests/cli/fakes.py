@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
+from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.cli.output.printers import Printer
@@ -17,7 +18,6 @@ from raftkv.client.ranges.names import Name, delimiters_of
 from raftkv.client.transactions import TxnPhase
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, CasMismatch, RaftKVError, Unavailable, VersionMismatch
 from raftkv.protocol.member_messages import MemberOp
 
@@ -149,7 +149,7 @@ class FakeKv:
     async def count(self, prefix=b"", *, progress=None) -> int:
         return len([key async for key, _ in self.scan(prefix)])
 
-    async def delete_prefix(self, prefix, *, progress=None) -> int:
+    async def delete_prefix(self, prefix=b"", *, all=False, progress=None) -> int:
         deleted = 0
         await self._enter("scan", prefix)
         for key in sorted(key for key in self.data if key.startswith(prefix)):
@@ -157,15 +157,14 @@ class FakeKv:
             progress(deleted)
         return deleted
 
-    async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
+    async def existing(self, keys: Iterable[bytes], *, atomic: bool = True) -> set[bytes]:
         return set(keys) & self.data.keys()
 
     def with_timeout(self, timeout_s: float) -> FakeKv:
         return self
 
-    async def scan_shard(self, shard, prefix, *, after, limit, keys_only):
-        keys = sorted(key for key in self.data if key.startswith(prefix) and key > after and shard_of(key, 4) == shard)
-        return [(key, self.data[key]) for key in keys[:limit]], keys[limit - 1] if len(keys) > limit else None
+    def snapshot(self) -> FakeSnapshot:
+        return FakeSnapshot(self)
 
     async def retention(self, prefix: bytes = b"") -> list[Any]:
         return []
@@ -177,11 +176,13 @@ class FakeKv:
         return FakeTransaction(self)
 
     async def run_transaction(self, body: Callable[[Any], Awaitable[T]]) -> T:
-        txn = self.transaction()
-        await txn.begin()
-        result = await body(txn)
-        await txn.commit()
-        return result
+        while True:
+            txn = self.transaction()
+            await txn.begin()
+            result = await body(txn)
+            if not txn._versions.keys() & self.data.keys():
+                await txn.commit()
+                return result
 
     async def txn_status(self, txid: bytes) -> str:
         await self._enter("status", txid)
@@ -196,6 +197,20 @@ class FakeKv:
 
     async def close(self) -> None:
         self.closed = True
+
+
+class FakeSnapshot:
+    """Reads the live keys. `errors[b"snapshot"]` of the client is raised when it is taken."""
+
+    def __init__(self, kv: FakeKv) -> None:
+        self._view = kv
+
+    async def __aenter__(self) -> FakeSnapshot:
+        await self._view._enter("snapshot", b"snapshot")
+        return self
+
+    async def close(self) -> None:
+        self._view.order.append(("close", b"snapshot"))
 
 
 class FakeCollections:
@@ -223,7 +238,10 @@ class FakeTransaction:
         self.txid = b""
         self.phase = TxnPhase.NEW
         self.locked: list[bytes] = []
-        self._items = {}
+        self._cluster = SimpleNamespace(router=SimpleNamespace(level=0))
+        self._writes = {}
+        self._versions = {}
+        """The keys that a bulk write assumes to be absent."""
 
     async def begin(self) -> None:
         await self._kv._enter("begin", b"begin")
@@ -250,7 +268,13 @@ class FakeTransaction:
 
     def _write_all(self, items) -> None:
         """The keys' errors and delays apply at the commit."""
-        self._items.update(items)
+        self._writes.update(items)
+
+    async def read_ahead(self, keys) -> None:
+        await asyncio.sleep(0)
+
+    async def _get(self, key: bytes) -> FakeValue | None:
+        return self._data.get(key)
 
     async def append(self, key: bytes, suffix: bytes) -> None:
         await self._enter("append", key)
@@ -283,7 +307,7 @@ class FakeTransaction:
     async def count(self, prefix: bytes) -> int:
         return len([key async for key, _ in self.scan(prefix)])
 
-    async def delete_prefix(self, prefix: bytes) -> int:
+    async def delete_prefix(self, prefix=b"", *, all=False) -> int:
         return len([await self.delete(key) async for key, _ in self.scan(prefix)])
 
     async def lock(self, *keys: bytes) -> None:
@@ -291,7 +315,7 @@ class FakeTransaction:
         self.locked += keys
 
     async def commit(self) -> None:
-        for key, item in self._items.items():
+        for key, item in self._writes.items():
             value, ttl_ms = item[:2] if type(item) is list else (item, None)
             await self.put(key, value, ttl_s=ttl_ms and ttl_ms / 1000)
         await self._enter("commit", b"commit")

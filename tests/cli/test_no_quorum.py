@@ -62,7 +62,9 @@ def test_a_group_without_majority(cluster: LocalCluster) -> None:
     refused(cluster, "group 1", "raftkv-kv", "put", "k", "w")  # it can't have been logged: not exit 6
     refused(cluster, "group 1", "raftkv-kv", "scan")
     refused(cluster, "group 1", "raftkv-kv", stdin=b"put k w\n")
-    assert refused(cluster, "group 1", "raftkv-kv", "export").endswith("; no key was read: start again\n")
+    assert refused(cluster, "group 1", "raftkv-kv", "export", "--format", "tsv", "--no-snapshot").endswith(
+        "; no key was read: start again\n"
+    )
     refused(cluster, "group 1", "raftkv-kv", "import", "-", stdin=b"k\tw\n")
 
     assert cluster.ctl("query").code == 0

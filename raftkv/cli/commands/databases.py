@@ -56,7 +56,8 @@ def in_database(call: Call) -> Call:
         takes_keys = any(argument.completes == "keys" for argument in command.arguments)
         if not takes_keys or (not call.words and options.keys() & {"all", "from", "to"}):
             options["prefix"] = b""
-            options.pop("all", None)
+            if takes_keys:
+                options.pop("all", None)
     start = database_prefix(call)
 
     def stored(key: bytes) -> bytes:

@@ -17,7 +17,7 @@ expiry       Ttl, Expire, Persist
 transaction  Begin, Commit, Abort, Txn
 locks        Lock, Elect and Keep, and locks_listing for Locks; locks_table has their entries
 watch        Watch, with watch_program (COMMAND) and watch_state (--state); watch_table has its entry
-importing    Import; bulk_writes counts its keys and lines, and rebuilds collections
+importing    Import; incoming queues its records, whole_collections buffers their parts, bulk_writes stores them
 sources      opens the source of an Import; from_redis/ reads a Redis server
 exporting    Export
 """

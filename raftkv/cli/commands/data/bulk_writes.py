@@ -1,53 +1,80 @@
-"""Stores the records of a file with the SDK's `BatchWriter`, and counts keys and lines for Import."""
+"""Stores the records of a file with the SDK's `BatchWriter`, and counts keys and lines for Import.
+
+A batch is one transaction, whose commit checks that its keys are absent, or still as they were compared. So without
+--overwrite, no write of another client is replaced, whenever it happens.
+"""
 
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from collections.abc import Callable
 from itertools import chain
-from os.path import commonprefix
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.cli.commands.data.exporting import expiry_in_files
+from raftkv.cli.commands.data.whole_collections import Likeness, compare, later_parts
 from raftkv.cli.files.records import Part, Record
 from raftkv.client.batches import BatchWriter
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.values import expiring
+from raftkv.client.txn.absence import assume_absent
+from raftkv.client.values import Collection, Value, expiring
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding
-from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, TooLarge, show
-from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX
+from raftkv.protocol.errors import BadRequest, Denied, TooLarge, show
+from raftkv.protocol.limits import NUMBER_MAX
 
 if TYPE_CHECKING:
+    from raftkv.cli.commands.data.incoming import Incoming
     from raftkv.client.collections import Collections
     from raftkv.client.kv import RaftKV
     from raftkv.client.transactions import Transaction
     from raftkv.protocol.parts import WireItem
 
 COLLECTIONS_IN_FLIGHT = 32
-PROBED_KEYS_MIN = 64
-PROBE_TIMEOUT_S = 1.0
-PROBE_FAILURES_MAX = 8
-"""After so many consecutive batches that overlap stored keys, the file probably isn't sorted, or replaces them."""
+ELEMENT_BYTES = 32
+"""What an element adds to the size of a batch, so that a batch stays within a transaction's limit on elements."""
+EXPIRY_TOLERANCE_MS = 5_000
+"""Expiry times are converted between a shard's clock and this machine's, which is not exact."""
+ANOTHER_VALUE = "another value"
+
+
+class KeyExists(Exception):
+    """The key of `record` is stored with another value or TTL."""
+
+    def __init__(self, record: Record, difference: str) -> None:
+        super().__init__(f"the key exists with {difference}")
+        self.record = record
+
+
+class _Plan(NamedTuple):
+    """What a batch does with its records. Those in none of the lists are superseded by later ones."""
+
+    new: list[Record]
+    replacing: list[Record]
+    unchanged: list[Record]
+    refused: list[KeyExists]
 
 
 class BulkWrites(BatchWriter[Record]):
-    """Stores records, and counts `new` keys and `replaced` values. The first `lines` lines were skipped."""
+    """Stores the records of `incoming`, and counts their keys. The first `lines` lines were skipped."""
 
-    def __init__(self, client: RaftKV, collections: Collections, shards: int, lines: int) -> None:
+    def __init__(self, client: RaftKV, collections: Collections, incoming: Incoming, shards: int, lines: int) -> None:
         super().__init__(self._store_batch, shards)
-        self.new = self.replaced = 0
-        self.collections = collections
+        self.new = self.replaced = self.unchanged = 0
+        self.overwrites = False
         self.may_scan = True
-        """Whether to scan ranges to save lookups. A scan beyond a user's grants would be audited as a refusal."""
+        """Whether commits may check ranges instead of keys. One beyond a user's grants would be refused."""
+        self.on_existing: Callable[[KeyExists], None] | None = None
+        """If this is set, nothing is written, and it is called instead of raising KeyExists."""
+        self.on_part: Callable[[Record, Part], None] = lambda record, part: None
         self._client = client
+        self._collections = collections
+        self._incoming = incoming
         self._skipped = lines
-        self._empty_prefixes: tuple[bytes, ...] = ()
-        self._probe_failures = 0
+        self._expects_new_keys = True
+        """Whether the latest batch had only new keys. The next one then tries to commit without reading its keys."""
         self._refused: dict[int, Record] = {}
         """Maps the `id` of a failed batch's first record to the record that was refused."""
-        self._was_new: dict[bytes, bool] = {}
-        """How each collection of several parts was counted, in case it is withdrawn."""
 
     @property
     def lines(self) -> int:
@@ -59,98 +86,165 @@ class BulkWrites(BatchWriter[Record]):
         """The record at which storing has failed."""
         return self._refused.get(id(self.first_record), self.first_record)
 
-    async def expect_distinct_keys(self, prefix: bytes) -> None:
-        """If no key has the prefix yet, count such keys as new without a lookup, which is a quarter of the work."""
-        with suppress(Denied):
-            if self.may_scan and not [pair async for pair in self._client.scan(prefix, keys_only=True, limit=1)]:
-                self._empty_prefixes = (prefix,)
+    async def add_all(self, records: list[Record]) -> None:
+        """Take records to be stored. Wait while too many are in flight. Raise the error of an earlier one."""
+        for record in records:
+            size_bytes = record.size_bytes + (0 if record.part is None else ELEMENT_BYTES * len(record.part.elements))
+            if not self.try_add(record, record.key, size_bytes):
+                await self.add(record, record.key, size_bytes)
 
     async def _store_batch(self, records: list[Record]) -> None:
+        latest = {record.key: record for record in records}
+        if len(latest) < len(records):
+            self._incoming.note_stored([each for each in records if each.part is None and latest[each.key] is not each])
         try:
-            await self._store_records(records)
+            await self._store_distinct(list(latest.values()), records[0])
         except Denied as error:  # the request had many keys, and the error names one of them
             named = (record for record in records if f" on {show(record.key)}" in error.reason)
             self._refused.setdefault(id(records[0]), next(named, records[0]))
             raise
+        self.replaced += len(records) - len(latest)
+        self._incoming.release(records)
 
-    async def _store_records(self, records: list[Record]) -> None:
-        keys = [record.key for record in records if record.part is None or not record.is_continuation]
-        unknown = [key for key in keys if not key.startswith(self._empty_prefixes)] if self._empty_prefixes else keys
-        existing = await self._client.existing(unknown) if unknown and not await self._are_new(unknown) else set()
-        strings = [record for record in records if record.part is None]
-        parts: dict[bytes, list[Record]] = {}
-        for record in records if len(strings) < len(records) else ():
-            if record.part is None:
-                parts.pop(record.key, None)  # the string comes later in the file, but is stored first
-            else:
-                parts.setdefault(record.key, []).append(record)
+    async def _store_distinct(self, records: list[Record], first: Record, elements_max: int | None = None) -> None:
+        """Commit the strings, and up to `elements_max` of each collection's first part. Then add the other elements."""
+        has_assumed = assumes_new = self._expects_new_keys and self.on_existing is None
+        has_read = False
 
-        async def put_all(txn: Transaction) -> None:
-            txn._write_all(
-                {each.key: each.value or b"" if each.expires_ms is None else _expiring(each) for each in strings}
-            )
+        async def body(txn: Transaction) -> _Plan:
+            nonlocal assumes_new, has_read
+            has_read = not assumes_new
+            plan = _Plan(records, [], [], []) if assumes_new else await self._plan(txn, records)
+            if self.on_existing is None:
+                _write(txn, plan.new + plan.replacing, elements_max)
+            if assumes_new:  # if a key exists, the next attempt reads them all
+                assume_absent(txn, may_scan=self.may_scan)
+                assumes_new = False
+            return plan
 
-        async def build(key_records: list[Record]) -> None:
-            for record in key_records:
-                assert record.part is not None
-                try:
-                    await self._store_part(record, record.part)
-                except Exception:
-                    self._refused[id(records[0])] = record
-                    raise
+        async def complete(record: Record, part: Part) -> None:
+            rest = [] if elements_max is None else [_tail(part, elements_max)]
+            try:
+                for each in chain(rest, later_parts(record, merged=True)):
+                    await self._add_part(record, each)
+                    self.on_part(record, each)
+            except Exception:
+                self._refused[id(first)] = record
+                raise
 
-        if strings:
-            await self._client.run_transaction(put_all)
-        await gather_ordered((build(key_records) for key_records in parts.values()), COLLECTIONS_IN_FLIGHT)
-        new = len(set(keys) - existing)
-        self.new += new
-        self.replaced += len(keys) - new
-        for record in chain.from_iterable(parts.values()):
-            if record.value is None:
-                was_new = self._was_new.pop(record.key, True)
-                self.new, self.replaced = self.new - was_new, self.replaced - (not was_new)
-            elif record.part is not None and not record.part.offset and record.part.end < record.part.length:
-                self._was_new[record.key] = record.key not in existing
-
-    async def _are_new(self, keys: list[bytes]) -> bool:
-        """Whether the shard has no key between the first and the last of these. For a sorted file, one seek tells."""
-        if not self.may_scan or len(keys) < PROBED_KEYS_MIN or self._probe_failures >= PROBE_FAILURES_MAX:
-            return False
-        low, high = min(keys), max(keys)
-        if low[-1:] in (b"", b"\0"):
-            return False
-        prefix = commonprefix([low, high])  # noqa: RUF071 - keys aren't paths
-        before = (low[:-1] + bytes([low[-1] - 1, 0xFF]))[:KEY_BYTES_MAX]
         try:
-            pairs, resume = await self._client.with_timeout(PROBE_TIMEOUT_S).scan_shard(
-                shard_of(low, self._shards), prefix, after=before, limit=1, keys_only=True
-            )
-        except RaftKVError:  # it may concern other keys of the range: a lock, for example
-            self._probe_failures = PROBE_FAILURES_MAX
-            return False
-        are_new = all(key > high for key, _ in pairs) and (resume is None or resume > high)
-        self._probe_failures = 0 if are_new else self._probe_failures + 1
-        return are_new
-
-    async def _store_part(self, record: Record, part: Part) -> None:
-        """Add the elements. The first part atomically replaces the key, so a repeated import duplicates nothing."""
-        if record.value is None:
-            await self.collections.operate(record.key, [[op.DELETE]])
+            plan = await self._client.run_transaction(body)
+        except TooLarge:
+            if half := len(records) // 2:
+                await self._store_distinct(records[:half], first)
+                await self._store_distinct(records[half:], first)
+            elif (part := records[0].part) and (half := len(part.elements[:elements_max]) // 2):
+                await self._store_distinct(records, first, half)
+            else:
+                self._refused[id(first)] = records[0]
+                raise
             return
-        operations = ([] if part.offset else [[op.DELETE]]) + operations_adding(part.kind, part.chunk)
+        written = plan.new + plan.replacing
+        if self.on_existing is None:
+            begun = [
+                (each, each.part)
+                for each in written
+                if each.part and (elements_max or each.part.end < each.part.length)
+            ]
+            await gather_ordered((complete(*each) for each in begun), COLLECTIONS_IN_FLIGHT)
+        else:
+            for error in plan.refused:
+                self.on_existing(error)
+        if not self.overwrites:
+            self._incoming.note_stored(written + plan.unchanged)
+        self._expects_new_keys = len(plan.new) == len(records)
+        if has_assumed and has_read and self._expects_new_keys:  # other keys lie between the source's
+            self.may_scan = False
+        self.new += len(plan.new)
+        self.unchanged += len(plan.unchanged)
+        self.replaced += len(records) - len(plan.new) - len(plan.unchanged) - len(plan.refused)
+
+    async def _plan(self, txn: Transaction, records: list[Record]) -> _Plan:
+        """Compare the records with the stored keys. Raise KeyExists."""
+        keys = [record.key for record in records]
+        if self.overwrites:  # the lookup is only for the counts, so the commit needn't depend on it
+            existing = await self._client.existing(keys, atomic=False)
+            new = [each for each in records if each.key not in existing]
+            return _Plan(new, [each for each in records if each.key in existing], [], [])
+        await txn.read_ahead(keys)
+        stored = {key: found for key in keys if (found := await txn._get(key)) is not None}
+        pairs = [(each, stored[each.key]) for each in records if each.key in stored]
+        likenesses = await gather_ordered((_likeness(txn, *pair) for pair in pairs), COLLECTIONS_IN_FLIGHT)
+        plan = _Plan([each for each in records if each.key not in stored], [], [], [])
+        for (record, found), likeness in zip(pairs, likenesses, strict=True):
+            difference = other_expiry(found, record.expires_ms) if likeness is Likeness.EQUAL else ANOTHER_VALUE
+            if not difference:
+                plan.unchanged.append(record)
+            elif likeness is Likeness.BEGUN or await self._incoming.has_stored(record.key, found):
+                plan.replacing.append(record)
+            elif not await self._incoming.is_superseded(record):
+                if self.on_existing is None:
+                    raise KeyExists(record, difference)
+                plan.refused.append(KeyExists(record, difference))
+        return plan
+
+    async def _add_part(self, record: Record, part: Part) -> None:
+        operations = operations_adding(part.kind, part.chunk)
         if (ttl_s := _ttl_s(record)) is not None:  # with every part: the key may have expired since the last one
             operations.append([op.EXPIRE, min(round(ttl_s * 1000), NUMBER_MAX)])
         try:
-            replies = await self.collections.operate(record.key, operations) if operations else []
+            replies = await self._collections.operate(record.key, operations) if operations else []
         except TooLarge:
             half = len(part.elements) // 2
             if not half:
                 raise
-            await self._store_part(record, part._replace(elements=part.elements[:half]))
-            await self._store_part(record, part._replace(offset=part.offset + half, elements=part.elements[half:]))
+            await self._add_part(record, part._replace(elements=part.elements[:half]))
+            await self._add_part(record, _tail(part, half))
             return
         if any(type(reply) is str for reply in replies):
             raise BadRequest("another client has written the key during its import")
+
+
+def other_expiry(found: Value, expires_ms: int | None) -> str:
+    """Say how the expiry of a stored value differs from the source's; return an empty string if it doesn't."""
+    stored_ms = expiry_in_files(found)
+    if stored_ms is None or expires_ms is None:
+        return "" if stored_ms == expires_ms else f"the same value, but {'without' if expires_ms else 'with'} a TTL"
+    if abs(stored_ms - expires_ms) <= EXPIRY_TOLERANCE_MS:
+        return ""
+    seconds = abs(stored_ms - expires_ms) // 1000
+    return f"the same value, but expires {seconds:,} s {'later' if stored_ms > expires_ms else 'earlier'}"
+
+
+async def _likeness(txn: Transaction, record: Record, found: Value) -> Likeness:
+    if type(found) is not Collection:
+        return Likeness.EQUAL if record.part is None and found.value == record.value else Likeness.DIFFERENT
+    if record.part is None or record.part.kind != found.kind:
+        return Likeness.DIFFERENT
+    from raftkv.client.txn.replacing import collections_of
+
+    return await compare(collections_of(txn).chunks(record.key, found), record)
+
+
+def _write(txn: Transaction, records: list[Record], elements_max: int | None) -> None:
+    """Replace the keys with the strings, and with the beginnings of the collections."""
+    strings = {
+        each.key: each.value or b"" if each.expires_ms is None else _expiring(each)
+        for each in records
+        if each.part is None
+    }
+    txn._write_all(strings)
+    if len(strings) < len(records):
+        from raftkv.client.txn.replacing import replace
+
+        heads = [
+            (each, part._replace(elements=part.elements[:elements_max])) for each in records if (part := each.part)
+        ]
+        replace(txn, {each.key: Collection.of(head.kind, [head.chunk], _ttl_s(each)) for each, head in heads})
+
+
+def _tail(part: Part, start: int) -> Part:
+    return part._replace(offset=part.offset + start, elements=part.elements[start:])
 
 
 def _ttl_s(record: Record) -> float | None:

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from raftkv.cli.command_table import Call
+from raftkv.cli.commands.data.bulk_writes import ELEMENT_BYTES
 from raftkv.cli.commands.data.ranges import partial_failure
 from raftkv.cli.commands.data.sorted_source import SortedSource
 from raftkv.cli.commands.data.undo.deletions import preview_undo, with_undo_hint
+from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.differences import ADDED, CHANGED, REMOVED, Difference, summary_of
@@ -38,8 +40,6 @@ if TYPE_CHECKING:
     from raftkv.client.ranges.groups import Pair
     from raftkv.client.transactions import Transaction
 
-ELEMENT_BYTES = 32
-"""What an element adds to the size of a batch, so that a batch stays within a transaction's limit on elements."""
 PLAINLY = "no transaction can write a collection of this size: first import it without --atomic and --prune"
 
 
@@ -47,8 +47,8 @@ async def deploy(session: Session, call: Call) -> Result:
     """Make the stored keys equal to the source's."""
     if call.options.get("dry_run"):
         return Lines(_planned(session, call))
-    if _prunes(call) and (prefix := call.options.get("prefix")):
-        return await with_undo_hint(session, call, prefix, lambda: _deploy(session, call))
+    if _prunes(call):
+        return await with_undo_hint(session, call, call.options.get("prefix", b""), lambda: _deploy(session, call))
     return await _deploy(session, call)
 
 
@@ -66,19 +66,27 @@ async def _deploy(session: Session, call: Call) -> Done:
 
 
 async def preview_pruning(session: Session, call: Call) -> Result:
-    """Tell the user which keys --prune would delete. The confirmed call gets the source as it was read here."""
-    source, number, replaced_bytes = await _load(session, call), 0, 0
-    sample: list[bytes] = []
+    """Tell the user which keys --prune would delete or replace. The confirmed call gets the source as it was read."""
+    source, replaced_bytes = await _load(session, call), 0
+    counts: Counter[str] = Counter()
+    samples: dict[str, list[bytes]] = {ADDED: [], CHANGED: [], REMOVED: []}
     async with aclosing(_differences(session, call, source)) as differences:
-        async for name, old, new in differences:
-            replaced_bytes += 0 if old is None else len(old.value)
-            number += new is None
-            if new is None and len(sample) <= WORDS_SHOWN:
-                sample.append(source.prefix + name)
-    if not number:  # unconfirmed, so it must not delete keys that are created from now on
+        async for each in differences:
+            replaced_bytes += 0 if each.old is None else len(each.old.value)
+            counts[each.change] += 1
+            if len(samples[each.change]) <= WORDS_SHOWN:
+                samples[each.change].append(source.prefix + each.name)
+    replaces = counts[CHANGED] and not call.options.get("overwrite")
+    if not counts[REMOVED] and not replaces:  # unconfirmed, so it must spare the keys that are written from now on
         return Previewed({"source": source, "yes": True, "spares_all": True})
-    lacks = f"the source lacks {count(number, 'key')} with the prefix {show_word(source.prefix)}"
-    note(f"{session.settings.program}: {lacks}: {show_words(sample)}")
+    if replaces:
+        other = f"the source has other values for {count(counts[CHANGED], 'key')}"
+        note(f"{session.settings.program}: {other}: {show_words(samples[CHANGED])}")
+    if not counts[REMOVED]:
+        return Previewed({"source": source, "spares_all": True, "overwrite": True, "danger": "they will be replaced"})
+    lacks = f"the source lacks {count(counts[REMOVED], 'key')}"
+    lacks += f" with the prefix {show_word(source.prefix)}" if source.prefix else ""
+    note(f"{session.settings.program}: {lacks}: {show_words(samples[REMOVED])}")
     if call.options.get("atomic") and replaced_bytes > JOURNAL_ENTRY_BYTES_MAX:
         limit = f"one transaction keeps only {JOURNAL_ENTRY_BYTES_MAX >> 20} MiB of old values"
         note(f"{session.settings.program}: with --atomic, this can't be undone: {limit}")
@@ -88,25 +96,36 @@ async def preview_pruning(session: Session, call: Call) -> Result:
 
 async def _load(session: Session, call: Call) -> SortedSource:
     prefix, prunes = call.options.get("prefix", b""), call.options.get("prune")
-    if prunes and not prefix:
-        raise UsageError("Import --prune needs a --prefix that is not empty")
+    if prunes and (prefix == database_prefix(call)) != bool(call.options.get("all")):
+        raise UsageError("Import --prune needs either a --prefix that is not empty, or --all to prune all keys")
+    if prunes and prefix and not prefix.endswith(DELIMITERS) and not call.options.get("bare_prefix"):
+        raise UsageError(
+            f"Import --prune would also delete keys such as {show_word(prefix + b'2/KEY')}, because the --prefix "
+            "doesn't end with / or :; add the separator, or --bare-prefix if you mean that"
+        )
     if prunes and call.options.get("skip_refused"):
         raise UsageError("Import takes --prune or --skip-refused, not both: --prune would delete the skipped keys")
     if "from_line" in call.options:
         raise UsageError("Import takes --from-line only without --atomic and --prune, which need the whole source")
-    if prunes and not prefix.endswith(DELIMITERS):
-        also = f"so --prune also covers keys such as {show_word(prefix + b'2/KEY')}"
-        note(f"{session.settings.program}: warning: the prefix doesn't end with / or :, {also}")
     source = await SortedSource.load(session, call, call.words[0], prefix)
     if prunes and not source.pairs:
         source.close()
-        advice = "to delete all keys with the prefix, use `Delete --prefix`"
+        advice = "to delete all its keys, use `Delete --prefix` or `Delete --all`"
         raise LocalFailure(f"{call}: the source is empty, so nothing was pruned; {advice}", ExitCode.USAGE)
     return source
 
 
 def _prunes(call: Call) -> bool:
     return bool(call.options.get("prune")) and not call.options.get("spares_all")
+
+
+def _may_replace(call: Call) -> bool:
+    return _prunes(call) or bool(call.options.get("overwrite"))
+
+
+def _exists(call: Call, key: bytes, outcome: str) -> LocalFailure:
+    problem = f"key {show_word(key, 200)}: the key exists with another value or TTL"
+    return LocalFailure(f"{call}: {problem}; {outcome}; --dry-run lists all such keys, and --overwrite replaces them")
 
 
 def _differences(session: Session, call: Call, source: SortedSource) -> AsyncGenerator[Difference, None]:
@@ -125,6 +144,9 @@ async def _planned(session: Session, call: Call) -> AsyncIterator[Difference]:
                 async for difference in differences:
                     counts[difference.change] += 1
                     yield difference
+    if counts[CHANGED] and not _may_replace(call):
+        advice = "without --overwrite, the import would stop at the changed keys"
+        raise LocalFailure(f"{call}: {summary_of(counts)}; {advice}; nothing was stored")
     note(f"{session.settings.program}: {call}: {summary_of(counts)}; nothing was stored")
 
 
@@ -132,7 +154,10 @@ async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Di
     async def body(txn: Transaction) -> list[Difference]:
         stored = Side(source.prefix, _read(txn, source, _prunes(call)), collections_of(txn))
         differences = [each async for each in source.differences(stored)]
-        _write(txn, source, differences, dry_run=bool(call.options.get("dry_run")))
+        dry_run, changed = bool(call.options.get("dry_run")), [each for each in differences if each.change == CHANGED]
+        if changed and not dry_run and not _may_replace(call):
+            raise _exists(call, source.prefix + changed[0].name, "nothing was stored")
+        _write(txn, source, differences, dry_run=dry_run)
         return differences
 
     try:
@@ -165,6 +190,11 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
 
     async def store(batch: list[Difference]) -> None:
         async def body(txn: Transaction) -> int:
+            unconfirmed = [] if _may_replace(call) else [source.prefix + each.name for each in batch]
+            await txn.read_ahead(unconfirmed)
+            for key in unconfirmed:
+                if await txn._get(key) is not None:
+                    raise _exists(call, key, "other keys may be stored")
             _write(txn, source, batch)
             return len(batch)
 

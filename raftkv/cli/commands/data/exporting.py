@@ -1,6 +1,7 @@
 """`Export` prints key-value pairs in a format that Import reads, or writes them to a directory.
 
-`Scan --format text` shares its text format.
+By default it reads a snapshot, and writes `jsonl` between a header and an end record, which only a complete export
+gets. `Scan --format text` shares its text format.
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ import stat
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import ExitStack, aclosing, closing, suppress
+from contextlib import AsyncExitStack, ExitStack, aclosing, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, TextIO
+
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice
 from raftkv.cli.commands.data.options import SNAPSHOT
@@ -25,6 +28,7 @@ from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
 from raftkv.cli.files.directories import DirectoryWriter
 from raftkv.cli.files.documents import DOCUMENT_BYTES_MAX
 from raftkv.cli.files.env import encode_env
+from raftkv.cli.files.framing import encode_export_end, encode_export_header
 from raftkv.cli.files.json_collections import encode_collection
 from raftkv.cli.files.json_pairs import encode_jsonl
 from raftkv.cli.files.records import Unwritable
@@ -34,7 +38,7 @@ from raftkv.cli.output.results import Done, Lines, Result, count
 from raftkv.cli.words import escape_exactly, show_word, unescape
 from raftkv.client.tasks import ReadAhead, gather_ordered
 from raftkv.client.values import Collection, Value
-from raftkv.protocol.errors import Conflict, RaftKVError
+from raftkv.protocol.errors import Conflict, Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -48,8 +52,8 @@ DIRECTORY = "a directory"
 _RELATIVE = ("env", DIRECTORY)
 """These formats omit PREFIX from their keys."""
 Encode = Callable[[bytes, bytes, int | None], bytes]
-_DEFAULT_FORMATS = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
-"""The format of exported lines for each output format. An Export without --format uses it."""
+Expiry = Callable[[Value], int | None]
+_WITH_TTLS = ("text", "jsonl")
 KEYS_IN_FLIGHT = 16
 """The collections among this many consecutive keys are read concurrently."""
 ATTEMPTS_MAX = 5
@@ -60,11 +64,25 @@ SPOOLED_BYTES_MAX = 1 << 20
 async def export(session: Session, call: Call) -> Result:
     """Return the pairs whose keys begin with PREFIX, as lines that Import reads."""
     prefix = call.words[0] if call.words else b""
+    if call.options.get("snapshot") and call.options.get("no_snapshot"):
+        raise UsageError("Export takes --snapshot or --no-snapshot, not both")
     if "directory" in call.options:
         return await _to_directory(session, call, prefix, call.options["directory"])
-    output = call.options.get("output", session.settings.output)
-    form = call.options.get("format") or _DEFAULT_FORMATS[output]
-    return Lines(_from_reader(session, call, prefix, form, ENCODERS[form]))
+    session.kv(call.options)  # a missing cluster is reported before the header is printed
+    form = call.options.get("format")
+    lines = _from_reader(session, call, prefix, form, ENCODERS[form]) if form else _framed(session, call, prefix)
+    return Lines(lines, reads_snapshot=not call.options.get("no_snapshot"))
+
+
+async def _framed(session: Session, call: Call, prefix: bytes) -> AsyncIterator[bytes]:
+    """The header comes before any request, so that an export that fails at once doesn't look like an empty file."""
+    yield encode_export_header(call.options.get("after"))
+    number = 0
+    async with aclosing(_from_reader(session, call, prefix, "jsonl", encode_jsonl)) as parts:
+        async for lines in parts:
+            number += lines.count(b"\n") + 1
+            yield lines
+    yield encode_export_end(number)
 
 
 async def _to_directory(session: Session, call: Call, prefix: bytes, path: Path) -> Done:
@@ -82,12 +100,20 @@ async def _to_directory(session: Session, call: Call, prefix: bytes, path: Path)
     return Done({"pairs": writer.files})
 
 
-async def _from_reader(session: Session, call: Call, prefix: bytes, form: str, encode: Encode) -> AsyncIterator[bytes]:
-    async with (
-        session.reader(call.options) as kv,
-        aclosing(_exported(session, call, kv, prefix, form, encode)) as lines,
-    ):
-        async for line in lines:
+async def _from_reader(
+    session: Session, call: Call, prefix: bytes, form: str, encode: Encode
+) -> AsyncGenerator[bytes, None]:
+    async with AsyncExitStack() as stack:
+        reader = session.reader({**call.options, "snapshot": not call.options.get("no_snapshot")})
+        try:
+            kv = await stack.enter_async_context(reader)
+        except (Denied, NotAuthenticated):
+            raise
+        except RaftKVError as error:
+            text = describe(error, controllers=session.settings.controllers)
+            advice = "--no-snapshot exports without one, but may show half of a transaction"
+            raise LocalFailure(f"{call}: can't take a snapshot: {text}; {advice}", exit_code_of(error)) from None
+        async for line in await stack.enter_async_context(aclosing(_exported(session, call, kv, prefix, form, encode))):
             yield line
 
 
@@ -97,8 +123,9 @@ async def _exported(
     omitted = prefix if form in _RELATIVE else b""
     outcome = "nothing was written" if form == DIRECTORY else "the output is incomplete"
     last: bytes | None = call.options.get("after")
-    number = size_bytes = expiring = skipped = 0
+    number = size_bytes = skipped = 0
     skips = bool(call.options.get("skip_collections"))
+    expiry = _no_expiry if call.options.get("drop_ttls") else expiry_in_files
     size_bytes_max = DOCUMENT_BYTES_MAX if form == "env" else math.inf
     if form == "text":
         yield TEXT_HEADER
@@ -106,7 +133,7 @@ async def _exported(
         try:
             client = session.collections(call.options, kv)
             async with aclosing(client.scan(prefix, after=last)) as pages, aclosing(ReadAhead(pages)) as ahead:
-                async for pairs, spool in _read(client, ahead, spools=form == "jsonl" and not skips):
+                async for pairs, spool in _read(client, ahead, expiry, spools=form == "jsonl" and not skips):
                     lines: list[bytes] = []
                     done, failure = last, None
                     if form == DIRECTORY:  # `encode` writes the files
@@ -114,13 +141,17 @@ async def _exported(
                     try:
                         for key, found in pairs:
                             if type(found) is not Collection:
-                                expires_ms = None if type(found) is Value else expiry_in_files(found)
+                                expires_ms = None if type(found) is Value else expiry(found)
+                                if expires_ms is not None and form not in _WITH_TTLS:
+                                    raise LocalFailure(
+                                        f"{call}: key {show_word(key)} has a TTL, which {form} can't store, so "
+                                        f"{outcome}; use --format jsonl, or --drop-ttls to export it as a permanent key"
+                                    )
                                 line = encode(key.removeprefix(omitted), found.value, expires_ms)
                                 size_bytes += len(line) + 1
                                 if size_bytes > size_bytes_max:
                                     raise Unwritable(f"env files are limited to {DOCUMENT_BYTES_MAX >> 20} MiB")
                                 lines.append(line)
-                                expiring += expires_ms is not None
                             elif skips:
                                 skipped += 1
                             elif spool is None:
@@ -153,7 +184,7 @@ async def _exported(
         except Conflict as error:
             raise LocalFailure(
                 f"{call}: key {show_word(error.keys[0])} is too large for one read, and changed during each of "
-                f"{ATTEMPTS_MAX} attempts; pause its writers, or use `raftkv-ctl Backup`; {_resume_advice(call, last)}",
+                f"{ATTEMPTS_MAX} attempts; pause its writers, or omit --no-snapshot; {_resume_advice(call, last)}",
                 ExitCode.CONFLICT,
             ) from None
         except RaftKVError as error:
@@ -164,15 +195,10 @@ async def _exported(
             raise LocalFailure(f"{call}: {problem}; {_resume_advice(call, last)}") from None
     if skipped:
         note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}")
-    if expiring and form in ("tsv", *_RELATIVE):
-        note(
-            f"{session.settings.program}: {call}: the TTL of {count(expiring, 'key')} was omitted, because {form} "
-            "can't store it; use --format text or jsonl"
-        )
 
 
 async def _read(
-    client: Collections, pages: ReadAhead[list[Pair]], *, spools: bool
+    client: Collections, pages: ReadAhead[list[Pair]], expiry: Expiry, *, spools: bool
 ) -> AsyncIterator[tuple[list[Pair], IO[bytes] | None]]:
     """Yield consecutive pairs. If it `spools`, each collection comes alone, with a file that has its lines."""
     while (page := await pages.next()) is not None:
@@ -186,7 +212,7 @@ async def _read(
             wanted = [key for key in pairs if type(pairs[key]) is Collection]
             with ExitStack() as stack:
                 files = {key: stack.enter_context(SpooledTemporaryFile(SPOOLED_BYTES_MAX)) for key in wanted}
-                reads = (_spool(client, key, pairs[key], files[key]) for key in wanted)
+                reads = (_spool(client, key, pairs[key], expiry, files[key]) for key in wanted)
                 failures = dict(zip(wanted, await gather_ordered(reads, KEYS_IN_FLIGHT), strict=True))
                 for key, found in pairs.items():
                     if failures.get(key):
@@ -194,7 +220,7 @@ async def _read(
                     yield [(key, found)], files.get(key)
 
 
-async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO[bytes]) -> bool:
+async def _spool(client: Collections, key: bytes, found: Value | None, expiry: Expiry, spool: IO[bytes]) -> bool:
     """Write the lines of one version of a key to `spool`, and rewind it. Return True if the key kept changing.
 
     The lines are buffered because printed ones could not be taken back for the next attempt.
@@ -209,10 +235,10 @@ async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO
             if isinstance(found, Collection):
                 contents = await client.contents(key, found, AT_ONCE_ELEMENTS if attempt else CHUNK_ELEMENTS)
                 if contents is not None:
-                    async for line in encode_collection(key, contents, expiry_in_files(contents.found)):
+                    async for line in encode_collection(key, contents, expiry(contents.found)):
                         spool.write(line + b"\n")
             elif found is not None:
-                spool.write(encode_jsonl(key, found.value, expiry_in_files(found)) + b"\n")
+                spool.write(encode_jsonl(key, found.value, expiry(found)) + b"\n")
             spool.seek(0)
             return False
         spool.seek(0)
@@ -223,6 +249,10 @@ async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO
 def expiry_in_files(found: Value) -> int | None:
     """Return a value's expiry as export files store it: Unix time in ms, by this machine's clock."""
     return None if found.ttl_s is None else round((getattr(found, "_read_s", time.time()) + found.ttl_s) * 1000)
+
+
+def _no_expiry(found: Value) -> None:
+    return None
 
 
 def _is_file(stream: TextIO | None) -> bool:
@@ -241,8 +271,8 @@ def _resume_advice(call: Call, last: bytes | None) -> str:
 
     if "directory" in call.options:
         return "nothing was written: start again"
-    if call.options.get("snapshot"):
-        return "the output is incomplete, and a snapshot can't be resumed: start again"
+    if not call.options.get("no_snapshot"):
+        return "the output is incomplete: start again; only an export with --no-snapshot can be resumed"
     if last is None:
         return "no key was read: start again"
     after = shlex.quote(escape_exactly(last).decode("ascii").replace("'", "\\x27"))
@@ -267,7 +297,7 @@ EXPORT = Command(
     (
         Option(
             ("--format",),
-            "output format: tsv (the default), text, jsonl or env",
+            "write plain tsv, text, jsonl or env, without the header and the end record",
             partial(parse_choice, choices=tuple(ENCODERS)),
             "FORM",
             variable=False,
@@ -281,20 +311,34 @@ EXPORT = Command(
             variable=False,
             forms=OK,
         ),
-        Option(("--after",), "export only keys after KEY, which uses tsv escapes", parse_key, "KEY", variable=False),
+        Option(
+            ("--after",),
+            "export only keys after KEY, which uses tsv escapes",
+            parse_key,
+            "KEY",
+            variable=False,
+            completes="keys",
+        ),
         Option(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
-        SNAPSHOT,
+        Option(("--drop-ttls",), "export keys that have a TTL as permanent keys", variable=False),
+        Option(
+            ("--no-snapshot",),
+            "read each key at its own time; this can be resumed, but may show half of a transaction",
+            variable=False,
+        ),
+        replace(SNAPSHOT, help="read from a consistent snapshot, which is the default"),
     ),
-    "tsv, text and jsonl are lossless for binary data:\n"
+    "Without --format, Export keeps every key with its type and TTL. It prints jsonl between a header and an end\n"
+    "record, by which Import detects a truncated export. tsv, text and jsonl are lossless for binary data:\n"
     "tsv is KEY<TAB>VALUE in ASCII, with the escapes \\\\ \\n \\r \\t \\0 \\xHH for other bytes.\n"
     "text is like tsv, but leaves non-ASCII letters unescaped and includes expiry times.\n"
     'jsonl is {"key": …, "value": …}, with {"b64": "…"} for non-UTF-8 data, and includes expiry times.\n'
     "env is NAME=VALUE, quoted for sh. env and --directory omit PREFIX, and fail at a key that they can't represent.\n"
     "Only jsonl can store hashes, lists, sets, sorted sets and streams; the other formats fail at such a key.\n"
-    "Output is streamed in key order across all shards. Each key is read linearizably, but the export is consistent\n"
-    "as a whole only with --snapshot.\n"
-    "From a shell: raftkv-kv export --format text > all.txt",
-    ("Export", "Export user: --format text --snapshot", "Export --after user:4711", "Export app/ --directory conf"),
+    "tsv, env and --directory also fail at a key with a TTL, unless you pass --drop-ttls.\n"
+    "Output is streamed in key order, from a snapshot. With several groups, a snapshot needs coordinators.\n"
+    "From a shell: raftkv-kv export > all.jsonl",
+    ("Export", "Export user: --format text", "Export --no-snapshot --after user:4711", "Export app/ --directory conf"),
     forms=LINES,
     in_transaction=InTransaction.REFUSED,
     topic="Files",

@@ -1,16 +1,16 @@
 """`Import` bulk-loads key-value pairs from a file, a directory or a Redis server.
 
 Nothing is stored until the start of the file has been parsed successfully. An import stops at the first line that can't
-be read or written, and reports how many leading lines are stored. The user can resume after those lines, or start over,
-since each line just stores its value again; the lines of a collection count as stored only together. Every skipped
-record is reported with its line number.
+be read or written, or whose key exists with another value, and reports how many leading lines are stored. The user can
+resume after those lines, or start over, since keys that are equal to the source's are skipped. Every skipped record is
+reported with its line number.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import (
@@ -22,18 +22,20 @@ from raftkv.cli.command_table import (
     parse_bytes,
     parse_count,
 )
-from raftkv.cli.commands.data.bulk_writes import BulkWrites
+from raftkv.cli.commands.data.bulk_writes import BulkWrites, KeyExists
+from raftkv.cli.commands.data.incoming import Incoming
 from raftkv.cli.commands.data.sources import FILE_OPTIONS, opened, to_store, unreadable
 from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.json_collections import summary_of
-from raftkv.cli.files.records import Misread, Record, Unreadable
+from raftkv.cli.files.records import Incomplete, Part, Record, Unreadable
 from raftkv.cli.files.remarks import Refused, Remarks
 from raftkv.cli.output.differences import DIFFERENCES_OR_OK
 from raftkv.cli.output.forms import PAIRS
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Pairs, Result, count
+from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.commands.data.sources import Source
@@ -46,63 +48,95 @@ PAUSE_S = 0.01
 
 
 class Import:
-    """Stores the pairs of one file. `writes` tracks the stored records, and `remarks` the skipped ones."""
+    """Stores the pairs of one open file, or in a dry run compares them with the stored keys."""
 
-    def __init__(self, file: Source, writes: BulkWrites, remarks: Remarks, call: Call, show: Show) -> None:
-        self.writes = writes
+    def __init__(self, session: Session, call: Call, file: Source, remarks: Remarks) -> None:
         self.remarks = remarks
         self.has_begun = False
         self.is_resumable = file.is_resumable
+        self.show: Show = lambda done, text: None
+        self.incoming = Incoming(self._read)
+        self.writes: BulkWrites | None = None
+        """None in a dry run that doesn't need the cluster."""
+        self.existing = 0
+        """How many keys a dry run has found with other values."""
+        self._session = session
+        self._call = call
         self._file = file
         self._from_line = call.options.get("from_line", 1)
-        self._show = show
-        self._call = call
 
-    async def run(self) -> None:
-        """Store the pairs of the file, which is open.
-
-        Raises Unreadable for a malformed line, the SDK's error for the first line that can't be written, OSError
-        if the file can't be read, UsageError if the file ends before the line of --from-line, and Unsupported.
-        """
-        try:
-            while (records := await self._next_records()) is not None:
-                for record in to_store(records, self.remarks, self._call, self._call.options.get("prefix", b"")):
-                    if record.value is None:
-                        self.remarks.tell(f"{record.place}: deleting it, since its first part replaced any old value")
-                    self.has_begun = True
-                    if not self.writes.try_add(record, record.key, record.size_bytes):
-                        await self.writes.add(record, record.key, record.size_bytes)
-                self.writes.settle()
-                if self.writes.last is not None:
-                    _report(self._show, self._file, self.writes.last, self.pairs)
-            await self.writes.finish()
-            if self._file.line < self._from_line - 1:
-                raise UsageError(f"--from-line {self._from_line}: the file has only {count(self._file.line, 'line')}")
-        except Unreadable:
-            await self.writes.finish()  # the earlier lines; their error, if any, takes precedence
-            raise
-        finally:
-            await self.writes.cancel()
+    async def connect(self) -> BulkWrites:
+        session, options = self._session, self._call.options
+        client, collections = session.kv(options), session.collections(options)
+        writes = self.writes = BulkWrites(
+            client, collections, self.incoming, await client.shard_count(), self._from_line - 1
+        )
+        writes.overwrites = bool(options.get("overwrite"))
+        writes.may_scan = not session.may_be_restricted
+        writes.on_existing = self._report_existing if options.get("dry_run") else None
+        writes.on_part = self.report
+        return writes
 
     @property
     def pairs(self) -> int:
-        """How many pairs this run has stored."""
-        return self.writes.new + self.writes.replaced
+        """How many pairs this run has stored, or found stored."""
+        return 0 if self.writes is None else self.writes.new + self.writes.replaced + self.writes.unchanged
 
-    async def _next_records(self) -> Iterator[Record] | None:
+    async def run(self) -> AsyncGenerator[list[Record], None]:
+        """Store the pairs, and yield their records as they are read.
+
+        Raises Unreadable for a malformed line, KeyExists or the SDK's error for the first line that can't be written,
+        OSError if the file can't be read, and UsageError if the file ends before the line of --from-line.
+        """
+        writes = self.writes
+        try:
+            while (records := await self._next_records()) is not None:
+                yield records
+                if writes is not None:
+                    self.has_begun |= bool(records) and writes.on_existing is None
+                    await writes.add_all(records)
+                    writes.settle()
+                else:
+                    self.incoming.release(records)
+            if writes is not None:
+                await writes.finish()
+            if self._file.line < self._from_line - 1:
+                raise UsageError(f"--from-line {self._from_line}: the file has only {count(self._file.line, 'line')}")
+        except Unreadable:
+            if writes is not None:
+                await writes.finish()  # the earlier lines; their error, if any, takes precedence
+            raise
+        finally:
+            if writes is not None:
+                await writes.cancel()
+            await self.incoming.aclose()
+
+    def report(self, record: Record, part: Part | None = None, pairs: int | None = None) -> None:
+        within = f"; element {part.end:,} of {part.length:,}" if part is not None and part.end < part.length else ""
+        self.show(self._file.position_of(record), count(pairs or self.pairs, "pair") + within)
+
+    def _report_existing(self, error: KeyExists) -> None:
+        self.existing += 1
+        self.remarks.tell(f"{error.record.place}: {error}")
+
+    async def _read(self) -> Iterator[Record] | None:
+        records = await self._file.more()
+        return records and to_store(records, self.remarks, self._call, self._call.options.get("prefix", b""))
+
+    async def _next_records(self) -> list[Record] | None:
         """Wait until more of the file can be read, and return its records; None at the end.
 
         Also raises the error of a write that fails meanwhile.
         """
-        reading = asyncio.get_running_loop().create_task(self._file.more())
+        reading = asyncio.get_running_loop().create_task(self.incoming.next())
         try:
             await asyncio.wait([reading], timeout=PAUSE_S)
-            while not reading.done():
+            while not reading.done() and self.writes is not None:
                 self.writes.send()
                 self.writes.settle()
                 first = self.writes.first_waiting
                 await asyncio.wait([reading, *([first] if first else [])], return_when=asyncio.FIRST_COMPLETED)
-            return reading.result()
+            return await reading
         finally:
             reading.cancel()
             await asyncio.gather(reading, return_exceptions=True)
@@ -110,23 +144,24 @@ class Import:
 
 async def import_file(session: Session, call: Call) -> Result:
     """Store the pairs in a file, or in standard input, and return how many there were."""
+    if not call.options.get("prune") and (given := [each for each in _PRUNE_SCOPES if call.options.get(each.key)]):
+        raise UsageError(f"Import takes {given[0].names[0]} only with --prune")
     if call.options.get("atomic") or call.options.get("prune"):
         from raftkv.cli.commands.data.deploying import deploy
 
         return await deploy(session, call)
     if call.options.get("dry_run"):
         return Pairs(_first_pairs(session, call))
-    client = session.kv(call.options)
-    from_line = call.options.get("from_line", 1)
+    session.kv(call.options)  # a missing cluster is reported before the source is read
     async with opened(session, call, call.words[0]) as (file, remarks):
-        with progress(str(call), file.size_bytes, counted=False) as show:
-            writes = BulkWrites(client, session.collections(call.options), await client.shard_count(), from_line - 1)
-            writes.may_scan = not session.may_be_restricted
-            if file.has_distinct_keys:
-                await writes.expect_distinct_keys(call.options.get("prefix", b""))
-            run = Import(file, writes, remarks, call, show)
+        run = Import(session, call, file, remarks)
+        with progress(str(call), file.size_bytes, counted=False) as run.show:
+            writes = await run.connect()
             try:
-                await run.run()
+                async with aclosing(run.run()) as steps:
+                    async for _ in steps:
+                        if writes.last is not None:
+                            run.report(writes.last)
             except asyncio.CancelledError:
                 session.interrupt_advice = _resume_advice(run)
                 raise
@@ -134,15 +169,11 @@ async def import_file(session: Session, call: Call) -> Result:
                 raise
             except Exception as error:
                 raise _failure(session, call, run, error) from None
-    note(f"{session.settings.program}: {call}: {_summary(run)}")
-    fields = {"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced}
-    return Done(fields | remarks.refusal_counts())
-
-
-def _report(show: Show, file: Source, record: Record, pairs: int) -> None:
-    part = record.part
-    within = f"; element {part.end:,} of {part.length:,}" if part is not None and part.end < part.length else ""
-    show(file.position_of(record), count(pairs, "pair") + within)
+    counts = {"new": writes.new, "replaced": writes.replaced, "unchanged": writes.unchanged}
+    shown = ", ".join(f"{number} {name}" for name, number in counts.items() if number or name != "unchanged")
+    summary = "; ".join([f"{count(run.pairs, 'pair')} stored: {shown}", *remarks.skipped()])
+    note(f"{session.settings.program}: {call}: {summary}")
+    return Done({"pairs": run.pairs, "lines": writes.lines, **counts, **remarks.refusal_counts()})
 
 
 async def _preview_pruning(session: Session, call: Call) -> Result:
@@ -152,34 +183,53 @@ async def _preview_pruning(session: Session, call: Call) -> Result:
 
 
 async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[bytes, bytes]]:
-    """Yield the first pairs of the file, and read all others. Then report their number."""
+    """Yield the first pairs of the file, and read all others. Then report their number, or why it would stop."""
     number = 0
     async with opened(session, call, call.words[0]) as (file, remarks), AsyncExitStack() as stack:
-        show: Show | None = None
+        run, has_bar = Import(session, call, file, remarks), False
         try:
-            while (records := await file.more()) is not None:
-                record = None
-                for record in to_store(records, remarks, call, call.options.get("prefix", b"")):
-                    if record.value is None:  # its earlier parts were counted
-                        number -= 1
-                    elif not record.is_continuation and (number := number + 1) <= DRY_RUN_PAIRS:
-                        yield record.key, record.value if record.part is None else summary_of(record.part).encode()
-                if number > DRY_RUN_PAIRS + 1 and record is not None:  # nothing more is printed
-                    show = show or stack.enter_context(progress(str(call), file.size_bytes, counted=False))
-                    _report(show, file, record, number)
+            if not call.options.get("overwrite") and session.settings.controllers:
+                await run.connect()
+            elif not call.options.get("overwrite"):
+                remarks.tell("no cluster is configured, so existing keys are not checked")
+            async for records in await stack.enter_async_context(aclosing(run.run())):
+                for record in records[: max(0, DRY_RUN_PAIRS - number)]:
+                    yield record.key, record.value or b"" if record.part is None else summary_of(record.part).encode()
+                number += len(records)
+                if number > DRY_RUN_PAIRS + 1 and records:  # nothing more is printed
+                    if not has_bar:
+                        run.show, has_bar = (
+                            stack.enter_context(progress(str(call), file.size_bytes, counted=False)),
+                            True,
+                        )
+                    run.report(records[-1], pairs=number)
         except (Unreadable, OSError) as error:
             raise unreadable(call, error, f"it follows {count(number, 'pair')}") from None
+        except RaftKVError as error:
+            text = describe(error, controllers=session.settings.controllers)
+            advice = "with --overwrite, a dry run doesn't read the cluster"
+            raise LocalFailure(
+                f"{call}: can't check the existing keys: {text}; {advice}", exit_code_of(error)
+            ) from None
+    if run.existing:
+        would_stop = f"the import would stop, because it has other values for {count(run.existing, 'existing key')}"
+        raise LocalFailure(f"{call}: {would_stop}; --overwrite replaces them; nothing was stored")
     summary = "; ".join([count(number, "pair"), *remarks.skipped()])
     note(f"{session.settings.program}: {call}: {summary}; nothing was stored")
 
 
 def _failure(session: Session, call: Call, run: Import, error: Exception) -> LocalFailure:
     """Return the error that says at which line the import ended, why, and how to continue it."""
-    if isinstance(error, Misread):
-        return unreadable(call, error, "earlier lines were stored as tsv and may be wrong: check them, and start again")
-    if isinstance(error, Refused) and run.has_begun and not (run.is_resumable and run.writes.lines):
-        return unreadable(call, error, f"{count(run.pairs, 'pair')} stored")
+    assert run.writes is not None
+    if isinstance(error, KeyExists):
+        advice = "--dry-run lists all such keys, and --overwrite replaces them"
+        if "from_line" in call.options:
+            advice += "; if an earlier line has this key too, omit --from-line"
+        return LocalFailure(f"{call}: {error.record.place}: {error}; other keys may be stored; {advice}")
     if isinstance(error, Unreadable | OSError):
+        is_stuck = isinstance(error, Refused) and not (run.is_resumable and run.writes.lines)
+        if run.has_begun and (is_stuck or isinstance(error, Incomplete)):
+            return unreadable(call, error, f"{count(run.pairs, 'pair')} stored")
         return unreadable(call, error, _resume_advice(run))
     text = describe(for_command(call, error), controllers=session.settings.controllers)
     return LocalFailure(f"{call}: {run.writes.failed.place}: {text}; {_resume_advice(run)}", exit_code_of(error))
@@ -190,7 +240,7 @@ def _resume_advice(run: Import) -> str:
 
     It doesn't repeat the command's other options, since their texts may hold anything.
     """
-    if not run.has_begun:
+    if not run.has_begun or run.writes is None:
         return "nothing was stored"
     lines = run.writes.lines
     if not run.is_resumable or lines == 0:
@@ -201,11 +251,12 @@ def _resume_advice(run: Import) -> str:
     )
 
 
-def _summary(run: Import) -> str:
-    """Summarise how many pairs an import has stored and skipped."""
-    stored = f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"
-    return "; ".join([stored, *run.remarks.skipped()])
-
+_PRUNE_SCOPES = (
+    Option(
+        ("--all",), "with --prune and no --prefix: delete all keys of the cluster that the source lacks", variable=False
+    ),
+    Option(("--bare-prefix",), "with --prune: accept a --prefix that doesn't end with / or :", variable=False),
+)
 
 IMPORT: Command = Command(
     "Import",
@@ -213,6 +264,7 @@ IMPORT: Command = Command(
     import_file,
     (Argument("PATH", completes="files"),),
     (
+        Option(("--overwrite",), "replace keys that exist with another value or TTL", variable=False),
         Option(
             ("--atomic",),
             "write only the keys that differ, in one commit of at most 10,000 keys and 8 MiB",
@@ -227,11 +279,12 @@ IMPORT: Command = Command(
             preview=_preview_pruning,
             forms=DIFFERENCES_OR_OK,
         ),
+        *_PRUNE_SCOPES,
         Option(("--yes",), "skip the confirmation prompt of --prune", variable=False),
         Option(
             ("--dry-run",),
-            "store nothing; list the refused keys, and print the first pairs, or with --atomic or --prune the "
-            "differences",
+            "store nothing; list the keys that would stop the import, and print the first pairs, or with --atomic or "
+            "--prune the differences",
             variable=False,
             forms=PAIRS,
         ),
@@ -242,20 +295,22 @@ IMPORT: Command = Command(
             parse_bytes,
             "P",
             variable=False,
-            if_empty="stores the keys under their own names; the explicit form is to omit it",
+            if_empty="store the keys under their own names; omit it if that is meant",
+            completes="keys",
         ),
         Option(("--from-line",), "start at line N (the first line is 1)", parse_count, "N", variable=False),
     ),
     "Reads the output of Export, Scan, `etcdctl get -w json` and `consul kv export`, CSV and tab-separated tables,\n"
     "JSON lines, a JSON object or array, and .env, TOML and YAML files, optionally compressed with gzip or zstd.\n"
-    "Import reports the detected format, refuses an ambiguous file, and reports each skipped record with its line\n"
-    "number. Nested names in TOML and YAML are joined by /, and values stay as they were typed.\n"
-    "In a directory, each file's relative path is a key, and its content the value; .git is skipped.\n"
+    "The file's name selects the format. Import refuses a file that can be read in two ways, and names the option\n"
+    "to add. It reports each skipped record. Nested names in TOML and YAML are joined by /.\n"
+    "In a directory, each file's relative path is a key, and its content the value. .git is skipped, and other\n"
+    "hidden entries need --hidden. --prune takes only a source whose end is known, unless --trust-end.\n"
     "PATH may be redis://[USER:PASSWORD@]HOST:PORT[/DB] or rediss://…, a Redis or Valkey server or cluster, whose\n"
-    "keys are copied with their types, TTLs and databases. The password can also be in REDISCLI_AUTH. This is not\n"
-    "replication: stop the writers first. See `raftkv manual moving-in`.\n"
-    "Existing keys are overwritten, in file order. If Import stops early, it prints how to resume. Importing a line\n"
-    "again is safe unless another client has written that key since.",
+    "keys are copied with their types, TTLs and databases. The password can also be in REDISCLI_AUTH. Stop the\n"
+    "writers first, or Import exits with 5. See `raftkv manual moving-in`.\n"
+    "Import stops with exit code 1 at a key that exists with another value or TTL, unless you pass --overwrite or\n"
+    "--prune. It skips equal keys, so it is safe to repeat. If the source has a key twice, the last value wins.",
     (
         "Import pairs.tsv",
         "Import users.csv --key id --value email",

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgpack
 
 from raftkv.cli.command_table import Call
+from raftkv.cli.commands.data.bulk_writes import other_expiry
 from raftkv.cli.commands.data.exporting import expiry_in_files
 from raftkv.cli.commands.data.sources import opened, to_store, unreadable
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.files.records import NO_NEWLINE, Record, Unreadable
+from raftkv.cli.files.records import Record, Unreadable
 from raftkv.cli.files.remarks import Remarks
 from raftkv.cli.output.differences import Difference
-from raftkv.cli.output.printers import note
 from raftkv.cli.words import show_word
 from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from raftkv.client.ranges.groups import Pair
 
 CACHE_KIB = 32 * 1024
-EXPIRY_TOLERANCE_MS = 2_000
-"""Expiry times are converted between a shard's clock and this machine's, which is not exact."""
 
 
 class _Row(NamedTuple):
@@ -91,7 +89,10 @@ class SortedSource:
                         source._database.executemany("REPLACE INTO pairs VALUES (?, ?, ?, ?)", rows)
             [(source.pairs,)] = source._database.execute("SELECT count(*) FROM pairs")
             if source.pairs and source._are_all_doubled and file.is_resumable:  # others can't be exports
-                _report_export(session, call, prefix)
+                raise Unreadable(
+                    f"every key in the file already begins with {show_word(prefix)}: add --strip-prefix "
+                    f"{show_word(prefix)}, and repeat it in the prefix only if the keys should have it twice"
+                )
         except BaseException as error:
             source.close()
             if isinstance(error, Unreadable | OSError):
@@ -108,8 +109,6 @@ class SortedSource:
                 continue
             if not record.key.startswith(self.prefix):
                 raise Unreadable(f"{record.place}: a prefix is compared in one database only: end the URL with /DB")
-            if record.remark == NO_NEWLINE and self._call.options.get("prune"):
-                raise Unreadable("the file may be truncated: if it is complete, end it with a newline", record.line)
             self._are_all_doubled &= record.key.startswith(self.prefix, len(self.prefix))
             key, value, part = record.key, record.value, record.part
             if part is None:
@@ -165,16 +164,4 @@ class SortedSource:
 
 
 def _has_other_expiry(match: Match) -> bool:
-    before, after = (0 if value is None else expiry_in_files(value) or 0 for value in (match.old, match.new))
-    return abs(after - before) > EXPIRY_TOLERANCE_MS
-
-
-def _report_export(session: Session, call: Call, prefix: bytes) -> None:
-    """Object to a source that looks like an export of the prefix itself, whose keys would get the prefix twice."""
-    problem = (
-        f"every key in the file already begins with {show_word(prefix)}: add --strip-prefix {show_word(prefix)}, "
-        "and repeat it in the prefix only if the keys should have it twice"
-    )
-    if call.options.get("prune"):
-        raise Unreadable(problem)
-    note(f"{session.settings.program}: {call}: warning: {problem}")
+    return match.old is not None and match.new is not None and bool(other_expiry(match.old, expiry_in_files(match.new)))

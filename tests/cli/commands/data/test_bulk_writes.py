@@ -11,10 +11,10 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.cli.commands.data.bulk_writes import BulkWrites
+from raftkv.cli.commands.data.incoming import Incoming
 from raftkv.cli.files.records import Record
 from raftkv.client import batches
-from raftkv.client.kv import RaftKV
-from raftkv.protocol.errors import Denied
+from raftkv.client.transactions import Transaction
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.cli.commands.secured import Simulated
 from tests.cli.fakes import FakeCollections, FakeKv
@@ -34,7 +34,8 @@ def test_add_blocks_while_too_much_is_in_flight(name: str, size_bytes: int, monk
 
     async def run() -> None:
         client = FakeKv(gates={b"k0": asyncio.Event()})
-        writes = BulkWrites(client, FakeCollections(client), 4, 0)
+        incoming = Incoming(Mock())
+        writes = BulkWrites(client, FakeCollections(client), incoming, 4, 0)
         taken = 0
 
         async def add_all() -> None:
@@ -53,6 +54,7 @@ def test_add_blocks_while_too_much_is_in_flight(name: str, size_bytes: int, monk
         await writes.finish()
         assert writes.lines == taken
         assert writes.new == len(client.data) == taken
+        await incoming.aclose()
 
     asyncio.run(run())
 
@@ -61,34 +63,42 @@ def test_new_keys_and_replaced_values_are_counted() -> None:
     async def run() -> None:
         client = FakeKv()
         await client.put(b"k1", b"old")
-        writes = BulkWrites(client, FakeCollections(client), 4, 0)
+        incoming = Incoming(Mock())
+        writes = BulkWrites(client, FakeCollections(client), incoming, 4, 0)
+        writes.overwrites = True
         for number in (0, 1, 2, 2):
             await add(writes, record(number))
         await writes.finish()
         assert (writes.new, writes.replaced) == (2, 2)
+        await incoming.aclose()
 
     asyncio.run(run())
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", ["sorted", "shuffled", "repeated", "denied"])
-def test_new_keys_are_counted_exactly_and_sorted_ones_without_lookups(cli, monkeypatch, case) -> None:  # noqa: F811
-    keys, looked_up, existing = [f"{{t}}/{number:04d}" for number in range(2_000)], [], RaftKV.existing
-    stored = [keys[0], keys[511], keys[1000]]  # the first, the last and an inner key of a batch
-    for key in stored:
+@pytest.mark.parametrize("case", ["sorted", "shuffled", "repeated"])
+def test_new_keys_are_counted_exactly(cli, case) -> None:  # noqa: F811
+    keys = [f"{{t}}/{number:04d}" for number in range(2_000)]
+    for key in (keys[0], keys[767], keys[1500]):  # the first, the last and an inner key of a batch
         cli(f"put {key} old")
     if case == "shuffled":
         random.Random(1).shuffle(keys)
     if case == "repeated":
         keys += keys[1500:1800]
-    if case == "denied":
-        monkeypatch.setattr(RaftKV, "scan_shard", Mock(side_effect=Denied("no")))
-    monkeypatch.setattr(RaftKV, "existing", lambda kv, some: looked_up.extend(some) or existing(kv, some))
     Path("pairs.csv").write_text("key,value\n" + "".join(f"{key},new\n" for key in keys))
-    _, _, errors = cli("import pairs.csv")
-    assert f"1997 new, {len(keys) - 1997} replaced" in errors
-    if case == "sorted":
-        assert len(looked_up) == 3 * batches.BATCH_PAIRS
+    assert f"1997 new, {len(keys) - 1997} replaced" in cli("import pairs.csv --overwrite")[2]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("step", [1, -1])
+def test_an_import_into_an_empty_prefix_takes_one_request_for_each_batch(cli, monkeypatch, step) -> None:  # noqa: F811
+    commit, checked_keys = Transaction._commit, []
+    monkeypatch.setattr(Transaction, "read_ahead", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(Transaction, "_commit", lambda txn: checked_keys.append(len(txn._versions)) or commit(txn))
+    numbers = range(2 * batches.BATCH_PAIRS)[::step]
+    Path("pairs.csv").write_text("key,value\n" + "".join(f"{{t}}/{number:04d},v\n" for number in numbers))
+    assert cli("import pairs.csv")[0] == 0
+    assert checked_keys == [0 if step == 1 else batches.BATCH_PAIRS] * 2  # sorted keys are checked as one range
 
 
 @pytest.mark.long

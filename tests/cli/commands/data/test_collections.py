@@ -16,6 +16,7 @@ from raftkv.cli.files.json_pairs import EXPIRES
 from raftkv.cli.session import Session, Settings
 from raftkv.client import collections
 from raftkv.client.collections import Collections
+from raftkv.client.transactions import Transaction
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.cli.clusters import run
@@ -125,8 +126,9 @@ def test_export_and_import_round_trip_every_type(cli, small, other):
     assert cli("show list --all")[1].count("\n") == 4
     other.flushall()
     other.set("list", "another type", ex=10_000)
-    for summary in ("11 pairs stored: 10 new, 1 replaced", "11 pairs stored: 0 new, 11 replaced"):
-        assert summary in cli("import all")[2]
+    runs = [("--overwrite", "10 new, 1 replaced"), ("--overwrite", "0 new, 11 replaced"), ("", "11 unchanged")]
+    for options, summary in runs:
+        assert summary in cli(f"import all {options}")[2]
         assert state() == before
     assert [other.xadd("stream", {"f": "v"}, id="9-*"), other.xadd("empty stream", {"f": "v"}, id="7-*")] == [
         b"9-1",
@@ -144,17 +146,23 @@ def test_the_later_line_of_a_key_wins(cli, other):
 
 
 def test_a_line_too_large_for_one_write_is_split(cli, other, monkeypatch):
-    operate = Collections.operate
+    operate, commit = Collections.operate, Transaction._commit
 
     async def at_most_two(self, key, operations):
         if len(operations[-1]) > 4:
             raise TooLarge("the work", 2)
         return await operate(self, key, operations)
 
+    async def commit_at_most_two(self):
+        if len(self._values[b"k"].chunks[0]) > 2:
+            raise TooLarge("the work", 2)
+        await commit(self)
+
     monkeypatch.setattr(Collections, "operate", at_most_two)
+    monkeypatch.setattr(Transaction, "_commit", commit_at_most_two)
     other.rpush("k", "old")
-    Path("file").write_text('{"key": "k", "type": "list", "elements": ["a", "b", "c", "d", "e"]}')
-    assert cli("import file")[0] == 0
+    Path("file").write_text('{"key": "k", "type": "list", "elements": ["a", "b", "c", "d", "e"]}\n')
+    assert cli("import file --overwrite")[0] == 0
     assert other.lrange("k", 0, -1) == [b"a", b"b", b"c", b"d", b"e"]
 
 
@@ -162,11 +170,12 @@ def test_a_truncated_import_is_resumed_without_duplicates(cli, other, monkeypatc
     monkeypatch.setattr(pair_file, "FIRST_PART_BYTES", 100)
     other.set("a", "1")
     other.rpush("jobs", *range(2_500))
-    lines = cli("export -o json")[1].splitlines(keepends=True)
+    lines = cli("export --format jsonl")[1].splitlines(keepends=True)
     other.flushall()
     Path("file").write_text("".join(lines[:3]))
     code, _, error = cli("import file")
     assert (code, "incomplete, with 2000 of 2500" in error, error.endswith("--from-line 2\n")) == (2, True, True)
+    assert not other.exists("jobs")
     Path("file").write_text("".join(lines))
     assert cli("import file --from-line 2")[0] == 0
     assert other.lrange("jobs", 0, -1) == [b"%d" % number for number in range(2_500)]
@@ -183,15 +192,16 @@ def test_a_changing_collection_is_read_atomically_or_fails_with_a_conflict(cli, 
     monkeypatch.setattr(exporting, "PAUSE_S", 0)
     other.set("a", "1")
     other.rpush("jobs", *range(1_200))
-    code, out, _ = cli("export -o json")
+    code, out, _ = cli("export --format jsonl --no-snapshot")
     elements = [element for line in out.splitlines()[1:] for element in json.loads(line)["elements"]]
     assert (code, elements) == (0, [each.decode() for each in other.lrange("jobs", 0, -1)])
 
     monkeypatch.setattr(collections, "AT_ONCE_ELEMENTS", 1_100)
-    code, out, error = cli("export -o json")
+    code, out, error = cli("export --format jsonl --no-snapshot")
     assert (code, out) == (7, '{"key": "a", "value": "1"}\n')
     assert "changed during each of 5 attempts" in error
     assert "--after a " in error
+    assert cli("export")[0] == 0
     assert cli("show jobs --all")[0] == 7
     assert cli("show jobs")[0] == 0
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,8 +13,9 @@ from hypothesis import strategies as st
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.files.directories import DirectoryWriter
+from raftkv.cli.output.printers import Printer
 from raftkv.cli.words import quote_word
-from raftkv.protocol.errors import Timeout
+from raftkv.protocol.errors import Timeout, Unavailable
 from tests.cli.commands.data.transfer_rig import filled, one, run, stored
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.scripts import run as run_script
@@ -33,6 +36,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "words",
     [
+        ("export",),
         ("export", "--format", "tsv"),
         ("export", "--format", "text"),
         ("export", "--format", "jsonl"),
@@ -47,7 +51,8 @@ def test_export_and_import_round_trip_any_bytes(words: tuple[str, ...], pairs: d
     run(source, *words)
     written = source.out.getvalue()
     Path("pairs").write_bytes(written)
-    assert run(target, "import", "pairs", *(words[1:] if words[0] == "export" else ())) is ExitCode.DONE
+    stated = words[1:] if words[0] == "export" else () if written else ("--format", "jsonl")
+    assert run(target, "import", "pairs", *stated) is ExitCode.DONE
     assert stored(target) == pairs
     again = filled(stored(target))
     run(again, *words)
@@ -63,7 +68,7 @@ def test_json_output_of_get_can_be_imported(pairs: dict[bytes, bytes]) -> None:
         run(source, "get", "--", key.decode("utf-8", "surrogateescape").replace("\0", "") or "x")
     lines = [line for line in source.out.getvalue().splitlines(keepends=True) if b'"value": null' not in line]
     Path("pairs").write_bytes(b"".join(lines))
-    assert run(target, "import", "pairs") is ExitCode.DONE
+    assert run(target, "import", "pairs", *(() if lines else ("--format", "jsonl"))) is ExitCode.DONE
     assert stored(target) == {key: value for key, value in pairs.items() if b"\0" not in key and key}
 
 
@@ -72,10 +77,7 @@ def test_json_output_of_get_can_be_imported(pairs: dict[bytes, bytes]) -> None:
 @given(pairs=STORES)
 def test_put_lines_store_the_same_bytes(pairs: dict[bytes, bytes], tmp_path: Path) -> None:
     shell = Shell()
-    lines = b"".join(
-        b"put %s %s\n" % (quote_word(key), quote_word(b"@" * value.startswith(b"@") + value))
-        for key, value in pairs.items()
-    )
+    lines = b"".join(b"put -- %s %s\n" % (quote_word(key), quote_word(value)) for key, value in pairs.items())
     assert run_script(shell, lines, tmp_path)[0] is ExitCode.DONE
     assert stored(shell) == pairs
 
@@ -101,39 +103,89 @@ def test_imported_keys_keep_their_remaining_ttl(form: str) -> None:
     assert 1000 - HANG_S < (found[b"b"].ttl_s or 0) <= 1000
 
 
-def test_tsv_export_warns_that_it_omits_ttls(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("options", ["--format tsv", "--format env", "--directory out"])
+def test_a_format_without_ttls_fails_at_one_unless_they_are_dropped(options: str, capsys) -> None:
     shell = Shell()
     shell.fakes.kv_client.data = {b"b": FakeValue(b"2", 2, 1000.0, 7)}
-    run(shell, "export")
-    assert shell.out.getvalue() == b"b\t2\n"
-    assert (
-        "the TTL of 1 key was omitted, because tsv can't store it; use --format text or jsonl"
-        in capsys.readouterr().err
-    )
+    assert run(shell, "export", *options.split()) is ExitCode.REFUSED
+    assert "key b has a TTL" in capsys.readouterr().err and not shell.out.getvalue() and not Path("out").exists()
+    assert run(shell, "export", *options.split(), "--drop-ttls") is ExitCode.DONE
+    assert shell.out.getvalue() in (b"b\t2\n", b"b=2\n") or Path("out/b").read_text() == "2"
 
 
-def test_export_defaults_to_jsonl_for_json_output_and_otherwise_to_tsv() -> None:
-    for output, out in (("json", b'{"key": "a", "value": "1"}\n'), ("table", b"a\t1\n"), ("plain", b"a\t1\n")):
-        shell = filled({b"a": b"1"}, output)
-        assert run(shell, "export") is ExitCode.DONE
-        assert shell.out.getvalue() == out
+def test_ttls_are_dropped_on_request_in_any_format() -> None:
+    shell = Shell()
+    shell.fakes.kv_client.data = {b"b": FakeValue(b"2", 2, 1000.0, 7)}
+    assert run(shell, "export", "--format", "jsonl", "--drop-ttls") is ExitCode.DONE
+    assert shell.out.getvalue() == b'{"key": "b", "value": "2"}\n'
 
 
-def test_a_failed_export_can_be_resumed(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("output", ["json", "table", "plain"])
+def test_the_default_export_has_a_header_and_an_end_record(output: str) -> None:
+    shell = filled({b"a": b"1"}, output)
+    assert run(shell, "export") is ExitCode.DONE
+    assert shell.out.getvalue() == b'{"raftkv_export": 1}\n{"key": "a", "value": "1"}\n{"raftkv_export_end": 1}\n'
+
+
+def test_exported_files_are_private() -> None:
+    assert run(filled({b"db/password": b"1"}), "export", "--directory", "out") is ExitCode.DONE
+    assert [Path(name).stat().st_mode & 0o077 for name in ("out", "out/db", "out/db/password")] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("options", [(), ("--snapshot",), ("--format", "tsv"), ("--directory", "out")])
+def test_an_export_that_gets_no_snapshot_names_the_option(options: tuple[str, ...], capsys) -> None:
+    shell = filled({b"a": b"1"})
+    shell.fakes.kv_client.errors = {b"snapshot": Unavailable("no coordinator is registered")}
+    assert run(shell, "export", *options) is ExitCode.UNAVAILABLE
+    assert "--no-snapshot" in capsys.readouterr().err and not Path("out").exists()
+    assert shell.out.getvalue() in (b"", b'{"raftkv_export": 1}\n')
+    assert run(shell, "export", *options, "--no-snapshot") is (ExitCode.USAGE if len(options) == 1 else ExitCode.DONE)
+
+
+def test_a_failed_export_has_no_end_record_and_releases_its_snapshot(capsys) -> None:
+    shell = filled({b"a": b"1", b"b": b"2"})
+    shell.fakes.kv_client.errors = {b"b": Timeout("no leader")}
+    assert run(shell, "export") is ExitCode.UNAVAILABLE
+    assert b"raftkv_export_end" not in shell.out.getvalue() and "start again" in capsys.readouterr().err
+    assert shell.fakes.kv_client.order[-1] == ("close", b"snapshot")
+
+
+def test_a_blocked_reader_does_not_block_the_renewal_of_the_snapshot() -> None:
+    shell = filled({b"k%d" % number: b"v" * 100_000 for number in range(20)})
+    read_end, write_end = os.pipe()
+
+    async def export() -> bytes:
+        running, printed = asyncio.create_task(one(shell, "export")), b""
+        while not printed.endswith(b'{"raftkv_export_end": 20}\n'):  # only this loop empties the pipe
+            await asyncio.sleep(0)
+            with suppress(BlockingIOError):
+                printed += os.read(read_end, 1 << 16)
+        assert await running is ExitCode.DONE
+        return printed
+
+    os.set_blocking(read_end, False)
+    os.set_blocking(write_end, False)  # a write that would block fails the export
+    with open(read_end, "rb"), open(write_end, "wb", buffering=0) as stream:
+        shell.printer = Printer("plain", stream)
+        assert asyncio.run(asyncio.wait_for(export(), HANG_S)).count(b"\n") == 22
+
+
+@pytest.mark.parametrize("form", [(), ("--format", "tsv")])
+def test_a_failed_export_can_be_resumed(form: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     pairs = {b"it's %02d\n" % n: b"%d" % n for n in range(20)}
-    whole = filled(pairs)
-    run(whole, "export")
-    shell = filled(pairs)
+    shell, target, export = filled(pairs), Shell(), ("export", "--no-snapshot", *form)
     client = shell.fakes.kv_client
     client.errors = {b"it's 11\n": Timeout("no leader")}
-    assert run(shell, "export", "it") is ExitCode.UNAVAILABLE
+    assert run(shell, *export, "it") is ExitCode.UNAVAILABLE
     said = capsys.readouterr().err
     assert "to resume" in said and r"the same command with --after 'it\x27s 10\n' and append its output" in said
     del client.errors[b"it's 11\n"]
-    assert run(shell, "export", "it", "--after", r"it\x27s 10\n") is ExitCode.DONE
-    assert shell.out.getvalue() == whole.out.getvalue()
+    assert run(shell, *export, "it", "--after", r"it\x27s 10\n") is ExitCode.DONE
+    Path("appended").write_bytes(shell.out.getvalue())
+    assert run(target, "import", "appended", *form) is ExitCode.DONE
+    assert stored(target) == pairs and shell.out.getvalue().count(b"it's 10") == (1 if form else 2)
     client.errors = {b"it's 00\n": Timeout("no leader")}
-    assert run(shell, "export") is ExitCode.UNAVAILABLE
+    assert run(shell, *export) is ExitCode.UNAVAILABLE
     assert "no key was read: start again" in capsys.readouterr().err
 
 
@@ -142,7 +194,7 @@ def test_an_interrupted_export_says_how_to_resume(capsys: pytest.CaptureFixture[
 
     async def interrupted() -> None:
         shell.fakes.kv_client.gates = {b"k4": asyncio.Event()}  # k3 has been read, but isn't printed yet
-        running = asyncio.get_running_loop().create_task(one(shell, "export"))
+        running = asyncio.get_running_loop().create_task(one(shell, "export", "--no-snapshot", "--format", "tsv"))
         while shell.out.getvalue().count(b"\n") < 3:
             await asyncio.sleep(0.001)
         shell.session.interrupt(running)

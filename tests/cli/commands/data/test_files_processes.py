@@ -59,8 +59,8 @@ def test_an_interrupted_import_resumes_and_loses_no_pair(shared_cluster: Cluster
     assert ran.code == 0, ran.err
     done = json.loads(ran.out)
     assert (done["pairs"], done["lines"]) == (PAIRS - int(found[1]), PAIRS)
-    assert done["new"] + done["replaced"] == done["pairs"]
-    assert shared_cluster.kv("export").out == source.read_bytes()
+    assert done["new"] + done["unchanged"] == done["pairs"]
+    assert shared_cluster.kv("export", "--format", "tsv").out == source.read_bytes()
 
 
 def test_an_export_to_a_file_has_a_bar_and_one_to_a_pipe_has_none(shared_cluster: Cluster, tmp_path: Path) -> None:
@@ -79,10 +79,10 @@ def test_an_export_to_a_file_has_a_bar_and_one_to_a_pipe_has_none(shared_cluster
 
 def test_export_after_starts_at_the_next_key(shared_cluster: Cluster) -> None:
     assert shared_cluster.kv(stdin=b"put z:1 a\nput z:2 b\nput z:3 c\n").code == 0
-    assert shared_cluster.kv("export", "z:", "--after", "z:1").out == b"z:2\tb\nz:3\tc\n"
+    assert shared_cluster.kv("export", "z:", "--after", "z:1", "--format", "tsv").out == b"z:2\tb\nz:3\tc\n"
 
 
-@pytest.mark.parametrize("command", ["export", "export --snapshot", "scan --snapshot"])
+@pytest.mark.parametrize("command", ["export", "export --no-snapshot", "scan --snapshot"])
 def test_a_closed_pipe_ends_an_export_silently(shared_cluster: Cluster, command: str) -> None:
     assert shared_cluster.kv(stdin=b"".join(b"put long:%d %s\n" % (n, b"x" * 5000) for n in range(100))).code == 0
     with subprocess.Popen(
@@ -92,7 +92,7 @@ def test_a_closed_pipe_ends_an_export_silently(shared_cluster: Cluster, command:
         env=clean_environment(RAFTKV_CONTROLLERS=shared_cluster.addresses),
     ) as program:
         assert program.stdout is not None and program.stderr is not None
-        assert program.stdout.readline().startswith(b"long:0\tx")
+        assert program.stdout.readline().startswith((b"long:0\tx", b'{"raftkv_export"'))
         program.stdout.close()
         assert program.stderr.read() == b""
         assert program.wait(HANG_S) == 1

@@ -105,8 +105,9 @@ def test_all_types_and_databases_arrive_and_a_second_run_changes_nothing(cli, so
     fill(in_db(source, 3), b"3")
     source.set("", "blank")
     target.set(b"list\xff\x001", "replaced")
-    for counts in ("26 new, 1 replaced", "0 new, 27 replaced"):
-        code, out, said = cli(f"import {url(source)}")
+    assert cli(f"import {url(source)} --dry-run")[0] == 1
+    for options, counts in (("--overwrite", "26 new, 1 replaced"), ("", "27 unchanged")):
+        code, out, said = cli(f"import {url(source)} {options}")
         assert (code, out, len(said.splitlines())) == (0, "OK\n", 2)
         assert "27 keys in databases 0, 3\n" in said and counts in said
         assert (contents(target), contents(in_db(target, 3))) == (contents(source), contents(in_db(source, 3)))
@@ -332,7 +333,7 @@ def test_a_collection_that_shrinks_is_refused_and_not_left_incomplete(cli, sourc
     assert code == 1 and "1 key would be refused" in said
     code, _, said = cli(f"import {url(source)}")
     assert (code, target.exists("jobs")) == (1, 0)
-    assert "key jobs: deleting it" in said and "key jobs: it has shrunk while it was read: stop all writers" in said
+    assert "key jobs: it has shrunk while it was read: stop all writers" in said
 
 
 def test_an_incomplete_key_that_then_shrinks_is_skipped(cli, source, target, monkeypatch):
@@ -405,7 +406,7 @@ def test_an_import_that_loses_its_source_can_be_repeated(cli, source, target, mo
     with monkeypatch.context() as patch:
         spy(patch, disconnect)
         code, _, said = cli(f"import {url(source)}")
-    assert (code, target.llen("jobs"), "safe to run the same command again" in said) == (3, 100, True)
+    assert (code, target.llen("jobs"), "nothing was stored" in said) == (3, 0, True)
     assert (cli(f"import {url(source)}")[0], contents(target)) == (0, contents(source))
 
 

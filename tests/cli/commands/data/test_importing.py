@@ -58,7 +58,8 @@ def test_blank_lines_crlf_and_byte_order_marks_are_accepted(
 def test_json_output_has_the_counts(tmp_path: Path) -> None:
     shell = Shell(output="json")
     assert run(shell, "import", file_of(tmp_path, b"a\t1\n\nb\t2\n")) is ExitCode.DONE
-    assert json.loads(shell.out.getvalue()) == {"ok": True, "pairs": 2, "lines": 3, "new": 2, "replaced": 0}
+    counts = {"pairs": 2, "lines": 3, "new": 2, "replaced": 0, "unchanged": 0}
+    assert json.loads(shell.out.getvalue()) == {"ok": True, **counts}
 
 
 @pytest.mark.long
@@ -98,7 +99,7 @@ def test_a_malformed_line_stops_the_import(
     shell.fakes.kv_client.delays_s = {b"k1999": 0.02}
     long = b"x" * 1000
     before = b"".join(b"k%d\t%s\n" % (n, long) for n in range(2000)) + b"\n"
-    assert run(shell, "import", file_of(tmp_path, before + bad + rest)) is ExitCode.USAGE
+    assert run(shell, "import", file_of(tmp_path, before + bad + rest), "--overwrite") is ExitCode.USAGE
     assert stored(shell).keys() - {b"k0", b"k1"} == {b"k%d" % n for n in range(2, 2000)}
     said = capsys.readouterr().err
     assert f"raftkv-kv: Import pairs: line 2002: {why}" in said
@@ -126,7 +127,7 @@ def test_import_reports_the_format_and_a_summary(tmp_path: Path, capsys: pytest.
     shell = filled({b"2": b"old", b"3": b"old"})
     text = '{"id": 1, "mail": "a"}\n{"id": 2, "mail": "b"}\n{"id": 3, "mail": "c"}\n{"id": 4, "mail": null}\n'
     path = file_of(tmp_path, gzip.compress(text.encode()))
-    assert run(shell, "import", path, "--key", "id", "--value", "mail") is ExitCode.DONE
+    assert run(shell, "import", path, "--key", "id", "--value", "mail", "--overwrite") is ExitCode.DONE
     assert stored(shell) == {b"1": b"a", b"2": b"b", b"3": b"c"}
     assert capsys.readouterr().err == (
         "raftkv-kv: Import pairs: one JSON object per key (jsonl)\n"
@@ -184,9 +185,10 @@ def test_an_import_can_be_resumed_after_a_failed_write(
     assert b"k2500" not in client.data
     client.errors.clear()
     client.order.clear()
+    before = set(client.data)
     assert run(shell, "import", path, "--from-line", str(lines + 1)) is ExitCode.DONE
     assert stored(shell) == {b"k%d" % n: b"%d" % n for n in range(5000)}
-    assert {key for verb, key in client.order if verb == "txn put"} == {b"k%d" % n for n in range(lines, 5000)}
+    assert {key for verb, key in client.order if verb == "txn put"} == client.data.keys() - before
 
 
 def test_a_write_after_a_failed_one_of_the_same_key_is_not_sent(tmp_path: Path) -> None:
