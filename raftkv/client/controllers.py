@@ -85,7 +85,7 @@ from raftkv.protocol.requests.cluster import (
 )
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadShards
 from raftkv.protocol.typed import T, decode
-from raftkv.protocol.users import CERTIFICATE, Mode, bits_of
+from raftkv.protocol.users import CERTIFICATE, CLUSTER_WIDE, SCRIPT, Mode, bits_of, names_of
 
 if TYPE_CHECKING:
     import ssl
@@ -406,10 +406,14 @@ class Controllers:
     ) -> UserChange:
         """Grant permissions, such as "read,write", on the keys or channels under `prefix`.
 
-        Without a prefix, or with `all=True`, the grant is cluster-wide. An empty prefix alone raises BadRequest.
+        Without a prefix, or with `all=True`, the grant is cluster-wide. An empty prefix alone raises BadRequest, and
+        so does a prefix with "admin", "backup" or "monitor", which it can't limit.
         """
-        prefix = prefix_of_grant("allow", prefix, all)
-        return await self._change_users("allow", Allow(*NO_SESSION, name, _bits(permissions), prefix))
+        bits, prefix = _bits(permissions), prefix_of_grant("allow", prefix, all)
+        if prefix and (unlimited := bits & CLUSTER_WIDE & ~SCRIPT):  # a script reaches only the keys of other grants
+            names = ",".join(names_of(unlimited))
+            raise BadRequest(f"a prefix can't limit {names}; grant that in a separate call, without a prefix")
+        return await self._change_users("allow", Allow(*NO_SESSION, name, bits, prefix))
 
     async def deny(
         self, name: str, permissions: str | Iterable[str], prefix: bytes | str = OMITTED, *, all: bool = False

@@ -679,7 +679,8 @@ class SyncControllers:
     ) -> UserChange:
         """Grant permissions, such as "read,write", on the keys or channels under `prefix`.
 
-        Without a prefix, or with `all=True`, the grant is cluster-wide. An empty prefix alone raises BadRequest.
+        Without a prefix, or with `all=True`, the grant is cluster-wide. An empty prefix alone raises BadRequest, and
+        so does a prefix with "admin", "backup" or "monitor", which it can't limit.
         """
         return self._runner.run(self._controllers.allow(name, permissions, prefix, all=all))
 

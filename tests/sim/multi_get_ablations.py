@@ -39,8 +39,8 @@ def absent_keys_not_validated(patch: pytest.MonkeyPatch) -> None:
 def several_replies_count_as_one(patch: pytest.MonkeyPatch) -> None:
     fetch = MultiGet._fetch
 
-    async def always_atomic(self: MultiGet, *arguments: Any) -> bool:
-        await fetch(self, *arguments)
+    async def always_atomic(self: MultiGet, *arguments: Any, **options: Any) -> bool:
+        await fetch(self, *arguments, **options)
         return True
 
     patch.setattr(MultiGet, "_fetch", always_atomic)

@@ -98,7 +98,7 @@ def origins_of_another_scan(patch: pytest.MonkeyPatch) -> None:
 
 
 def prefix_deletion_ignores_other_tasks(patch: pytest.MonkeyPatch) -> None:
-    async def delete_prefix(self: Transaction, prefix: bytes | str, **bounds: Any) -> int:
+    async def delete_prefix(self: Transaction, prefix: bytes | str = b"", **bounds: Any) -> int:
         keys = [key async for key, _ in self.scan(prefix, keys_only=True, **bounds)]
         for key in keys:
             await self.delete(key)

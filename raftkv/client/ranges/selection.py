@@ -24,12 +24,23 @@ OMITTED: Final[bytes] = _Omitted()
 
 def prefix_to_change(method: str, prefix: bytes | str, all_keys: bool) -> bytes:
     """Return the prefix as bytes. Raise BadRequest unless it is empty exactly if the caller passed `all=True`."""
-    prefix = as_key(prefix, "prefix")
+    if type(all_keys) is not bool:
+        raise TypeError(f"all must be True or False, not {type(all_keys).__name__}")
+    prefix = _literal(method, prefix)
     if all_keys and prefix:
         raise BadRequest(f"{method} takes a prefix or all=True, not both")
     if not all_keys and not prefix:
         raise BadRequest(f"{method} got an empty prefix, which selects all keys; pass all=True if you mean that")
     return prefix
+
+
+def _literal(method: str, prefix: bytes | str) -> bytes:
+    """Refuse a str that would silently match none of the keys that it is meant for. Bytes are always literal."""
+    if isinstance(prefix, str) and prefix.endswith("*"):
+        raise BadRequest(f"{method} takes a prefix, not a pattern; remove the *, or pass bytes if the keys contain it")
+    if isinstance(prefix, str) and prefix.startswith(("\xffredis-db", "\\xffredis-db")):
+        raise BadRequest(f'{method} needs bytes for the prefix of a Redis database, such as b"\\xffredis-db2:"')
+    return as_key(prefix, "prefix")
 
 
 def prefix_of_grant(method: str, prefix: bytes | str, all_keys: bool) -> bytes:
@@ -41,7 +52,7 @@ def range_to_delete(
     prefix: bytes | str, start: bytes | str | None, end: bytes | str | None, all_keys: bool
 ) -> KeyRange:
     """Return the keys that these arguments of `delete_prefix` select. Raise BadRequest if one of them is empty."""
-    keys = key_range(prefix, start, end)
+    keys = key_range(_literal("delete_prefix", prefix), start, end)
     bounds = {name: bound for name, bound in (("start", start), ("end", end)) if bound is not None}
     for name, bound in bounds.items():
         if not bound:

@@ -78,6 +78,8 @@ class KeptKey:
         if not TTL_S_MIN <= ttl_s < math.inf:
             raise BadRequest(f"the TTL must be finite and at least {TTL_S_MIN} s, not {ttl_s!r}")
         self.key = as_key(key)
+        if not self.key:  # probably an unset variable: the holder would not exclude those that have the real name
+            raise BadRequest(f"the name of the {self._noun} is empty")
         self.ttl_s = ttl_s
         self.lost = asyncio.Event()
         self._store = store

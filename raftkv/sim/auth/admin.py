@@ -12,8 +12,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.users import UserChange
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import Allow
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import RaftKVError, Unconfirmed
+from raftkv.protocol.users import bits_of
 from raftkv.sim.auth.credentials import SeededControllers
 from raftkv.sim.auth.lock_holders import KEPT_PREFIX
 from raftkv.sim.auth.probers import Prober
@@ -138,7 +141,8 @@ class Admin:
             await self._client.allow(prober.name, "write", KEPT_PREFIX)
         self._say(f"allow {prober.name}")
         self._revocations.granting(prober.accesses(PERMISSIONS))
-        await self._client.allow(prober.name, PERMISSIONS, prober.prefix)
+        grant = Allow(*NO_SESSION, prober.name, bits_of(PERMISSIONS), prober.prefix)
+        await self._client._change_users("allow", grant)  # `allow` refuses `monitor` with a prefix; older clients don't
         prober.wake()
 
     async def _deny(self, prober: Prober, permissions: Sequence[str]) -> None:

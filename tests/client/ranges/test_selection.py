@@ -22,6 +22,10 @@ REFUSED_DELETIONS = [
     (("a/",), {"end": ""}, "empty `end`"),
     ((), {"start": "", "end": "b"}, "empty `start`"),
     (("a/",), {"all": True}, "not both"),
+    (("a/*",), {}, "not a pattern"),
+    (("a/*",), {"end": "b"}, "not a pattern"),
+    (("\xffredis-db2:",), {}, "needs bytes"),
+    ((r"\xffredis-db2:",), {}, "needs bytes"),
     ((), {"all": True, "end": "b"}, "not both"),
 ]
 DELETIONS = [
@@ -52,6 +56,9 @@ def test_deletion_with_an_empty_argument_is_refused(kv, call):
             call("delete_prefix", *arguments, **options)
     with pytest.raises(TypeError):
         call("delete_prefix", None, end="b")
+    with pytest.raises(TypeError):
+        call("delete_prefix", all="false")
+    assert call("delete_prefix", b"a/*") == 0
     assert stored(kv) == list(PAIRS)
 
 
@@ -80,8 +87,19 @@ def test_rules_and_undo_of_all_keys_are_explicit(kv):
     assert [(rule.prefix, rule.keep_s) for rule in kv.retention()] == [(b"", 60)] and stored(kv) == [b"a"]
 
 
-def test_grants_refuse_an_empty_prefix(raftkv_cluster):
+def test_locks_and_kept_keys_need_a_name(blocking):
+    for hold in (lambda: blocking.lock(""), lambda: blocking.campaign("", "v"), lambda: blocking.keep("", "v")):
+        with pytest.raises(raftkv.BadRequest, match="is empty"):
+            hold()
+
+
+def test_grants_refuse_a_prefix_that_would_not_apply(raftkv_cluster):
     with raftkv.SyncControllers(raftkv_cluster.controllers) as admin:
         for change in (admin.allow, admin.deny):
             with pytest.raises(raftkv.BadRequest, match="all=True"):
                 change("app", "read", "")
+            with pytest.raises(raftkv.BadRequest, match="not a pattern"):
+                change("app", "read", "app*")
+        for permission in ("admin", "backup", "monitor"):
+            with pytest.raises(raftkv.BadRequest, match=f"can't limit {permission};"):
+                admin.allow("app", ["read", permission], "app/")
