@@ -67,7 +67,7 @@ async def _requests(subject: Subject) -> Figures:
             replies = [await client.status_of(replica.address) for replica in health.replicas]
             figures["status, bytes"] = len(msgpack.packb(replies))
             with timed(subject, "checkpoint", figures):
-                async with instant.take(client, time.time):
+                async with instant.take(client):
                     pass
     return {name: statistics.median(figures[name] for figures in rounds) for name in rounds[0]}
 

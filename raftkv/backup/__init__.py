@@ -6,8 +6,11 @@ Talking to the cluster:
     instant     takes a consistent snapshot: a write barrier on all groups, and a checkpoint of each
     comparing   `verify`: takes a checkpoint on all replicas of a group, and compares their digests
     fetching    downloads the checkpoint files
-    restoring   a full restore into an empty cluster, or a partial one into a live cluster
+    clocks      dates a backup by the daemons' wall clocks, and subtracts its age from TTLs
+    restoring   a full restore into an empty cluster
+    selected    a partial restore into a live cluster
     rebuilding  restores collections into a live cluster
+    retention   sets retention rules again in restored or recreated shards
     preview     says what a partial restore would do with each key
     outcomes    asks a live cluster how the transactions ended that a backup leaves undecided
     lost_votes  commits the transactions whose missing votes are in a lost group's salvaged backup

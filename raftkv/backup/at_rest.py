@@ -55,9 +55,9 @@ class ShardAtRest:
             self.requeued.append(scratch.receipts.requeued.pop())
             self._changed.add(key)
 
-    def pairs(self, start: bytes) -> Iterator[Pair | Root]:
-        """Return the keys from `start` on, ascending."""
-        return self._machine.keyspace.pairs(self._view, self._shard, start, self._clock_ms)
+    def pairs(self, start: bytes, lag_ms: int = 0) -> Iterator[Pair | Root]:
+        """Return the keys from `start` on, ascending, with the TTLs that they have `lag_ms` after the copy."""
+        return self._machine.keyspace.pairs(self._view, self._shard, start, self._clock_ms + lag_ms)
 
     def pages(self, root: Root, start: int) -> Iterator[tuple[int, bytes]]:
         # Each scan of an overlay goes through all of its changes.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -37,7 +36,6 @@ READER_WAIT_S = 20.0
 """A restore goes on without a lease after this long, because a full store must not prevent it."""
 DELETES_AT_ONCE = 200
 """A command that is killed while it deletes leaves at most this many entries in the ledger."""
-SKEW_S_MAX = 60.0
 """A backup warns if the clock that dates it is further from the store's."""
 
 
@@ -164,22 +162,11 @@ class Bucket:
         """Write the manifest of a backup whose files are there, and return its URL."""
         for _ in range(ATTEMPTS_MIN):
             number = max(self.catalog.last_number, self._writer.ledger.last_number) + 1
-            began_s = time.time()
             if await self._publish(numbered := manifest._replace(number=number)):
-                self._check_clock(began_s)
                 return f"{self.url}/{numbered.file_name}"
             self.catalog = await self.read_catalog(self._writer.ledger)  # the listing was stale
             self.catalog.check_cluster(manifest.cluster_id)
         raise BackupError(f"the store says that {self.url}/{numbered.file_name} exists: check what else writes there")
-
-    def _check_clock(self, began_s: float) -> None:
-        """Warn of a wrong clock. The store has dated a version of the ledger between `began_s` and now."""
-        ahead_s, behind_s = began_s - self._writer.now_s, self._writer.now_s - time.time()
-        if (skew_s := max(ahead_s, behind_s)) > SKEW_S_MAX:
-            self._note(
-                f"this machine's clock is {skew_s:.0f} s {'ahead of' if ahead_s > 0 else 'behind'} the store's, and "
-                "dates this backup for `Restore --at`: correct the wrong clock"
-            )
 
     async def _publish(self, manifest: Manifest) -> bool:
         """Write a manifest, unless its name is taken."""

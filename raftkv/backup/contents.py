@@ -50,6 +50,8 @@ class Contents:
             if gid
         }
         self.committed_later: set[bytes] = set()
+        lags = zip(manifest.groups, manifest.lags_ms, strict=False)
+        self._lags_ms = {group.gid: lag_ms for group, lag_ms in lags if group.role == "shardkv"}
 
     @property
     def users(self) -> Mapping[str, User]:
@@ -114,7 +116,7 @@ class Contents:
 
     def _pairs_of(self, shard: int, prefix: bytes, first_key: bytes) -> Iterator[tuple[int, Saved]]:
         at_rest = self._at_rest(shard)
-        for pair in at_rest.pairs(first_key):
+        for pair in at_rest.pairs(first_key, self._lags_ms.get(self.manifest.places[shard], 0)):
             if prefix and not pair.key.startswith(prefix):
                 break
             yield shard, SavedCollection(pair.key, pair, at_rest) if isinstance(pair, Root) else pair

@@ -191,9 +191,6 @@ class Directory:
                     (self.path / name).parent.rmdir()
             return len(old)
 
-    def check_cluster(self, cluster_id: str) -> None:
-        self.catalog().check_cluster(cluster_id)
-
     # ---- reading one
 
     @asynccontextmanager

@@ -10,10 +10,11 @@ A coordinator group that is down is left out, unless its log decides a transacti
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
+from raftkv.backup.clocks import read_clock
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import STORE_PREFIX_CHARS, GroupFiles, Manifest, parts_of
 from raftkv.backup.requests import BackupClient
@@ -65,16 +66,16 @@ class Instant(NamedTuple):
 
 
 @asynccontextmanager
-async def take(client: BackupClient, clock: Callable[[], float], stores: Sequence[str] = ()) -> AsyncIterator[Instant]:
+async def take(client: BackupClient, stores: Sequence[str] = ()) -> AsyncIterator[Instant]:
     """Have all groups copied at one instant. The replicas keep the copies until the end of the block.
 
-    `clock()` is the time of day. `stores` are the ids of the replicas that should make the copies if they can, the best
-    first. Raise BackupError, Denied, NotAuthenticated, or Unavailable with the last reason if all tries fail.
+    `stores` are the ids of the replicas that should make the copies if they can, the best first. Raise BackupError,
+    Denied, NotAuthenticated, or Unavailable with the last reason if all tries fail.
     """
     check_level(await client.standing())
     left: dict[int, tuple[str, ...]] = {}
     for number in range(1, TRIES_MAX + 1):
-        attempt = _Attempt(client, clock, left)
+        attempt = _Attempt(client, left)
         keeping = asyncio.ensure_future(attempt.keep_copies())
         try:
             instant = await attempt.run(stores, spared=max(0, number - 2))
@@ -119,9 +120,8 @@ class _Attempt:
     adds to it, for the next one.
     """
 
-    def __init__(self, client: BackupClient, clock: Callable[[], float], left: dict[int, tuple[str, ...]]) -> None:
+    def __init__(self, client: BackupClient, left: dict[int, tuple[str, ...]]) -> None:
         self._client = client
-        self._clock = clock
         self._left = left
         self._loop = asyncio.get_running_loop()
         self._leaders: dict[Group, str] = {}
@@ -147,7 +147,7 @@ class _Attempt:
         )
         try:
             standing = await self._halt_all(controllers, others)
-            made_ms = int(self._clock() * 1000)
+            made_s = self._loop.time()
         finally:
             were_halted = await self._go_on()
         if not were_halted:
@@ -156,9 +156,10 @@ class _Attempt:
         _check_coordinators(standing, copies)
         places = await self._places(ShardMap.decode(standing.encoded_map), copies)
         cluster_id = views[controllers].answers[self._leaders[controllers]]["cluster_id"]
+        clock = await read_clock(self._client, (at for view in views.values() for at in view.answers))
         files = tuple(copy.files for copy in copies)
         manifest = Manifest(
-            cluster_id, standing.level.number, self._number, standing.map_time_ms, made_ms, places, files
+            cluster_id, standing.level.number, self._number, standing.map_time_ms, clock.at_ms(made_s), places, files
         )
         return Instant(manifest, copies, self.halted_s)
 

@@ -56,12 +56,13 @@ class Salvaged(NamedTuple):
 class Manifest(NamedTuple):
     """One backup: the cluster during halt number `halt`, at `map_time_ms`.
 
-    `made_ms` is that moment in Unix time, by the clock of the machine that made the backup. `places` says for each
+    `made_ms` is that moment in Unix time, by the daemons' clocks; up to 0.6.0, by that of the machine that made the
+    backup. If it was moved to follow an earlier backup's, `clock_ms` is what the clocks showed. `places` says for each
     shard which group's copy has it; 0 if no group has ever had the shard. `number` counts the backups in a directory,
     and is 0 in a stream.
 
     If `salvage` is set, the copies are from different moments, `halt` and `number` are 0, and the times are those of
-    the latest copy.
+    the latest copy. `lags_ms` then says how much earlier each of the `groups` stopped.
     """
 
     cluster_id: str
@@ -73,12 +74,19 @@ class Manifest(NamedTuple):
     groups: tuple[GroupFiles, ...]
     number: int = 0
     salvage: Salvaged | None = None
+    clock_ms: int = 0
+    lags_ms: tuple[int, ...] = ()
 
     @property
     def id(self) -> bytes:
         """16 bytes that no other backup has."""
         moment = self.halt if self.salvage is None else checksum_of([self.places, self.groups])
         return hashlib.sha256(f"{self.cluster_id}/{moment}".encode()).digest()[:16]
+
+    @property
+    def taken_ms(self) -> int:
+        """The Unix time from which the backup's age is measured."""
+        return self.clock_ms or self.made_ms
 
     @property
     def made(self) -> str:
@@ -100,7 +108,9 @@ class Manifest(NamedTuple):
 
     def encode(self) -> bytes:
         backup = {**self._asdict(), "groups": [group._asdict() for group in self.groups]}
-        del backup["salvage"]
+        for name in ("salvage", "clock_ms", "lags_ms"):
+            if not backup[name]:
+                del backup[name]
         if self.salvage is not None:
             backup["salvage"] = self.salvage._asdict()
         number = FORMAT if self.salvage is None else SALVAGE_FORMAT
@@ -149,6 +159,8 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
             ),
             int(backup["number"]),
             None if salvage is None else Salvaged(*(tuple(map(int, salvage[name])) for name in Salvaged._fields)),
+            int(backup.get("clock_ms", 0)),
+            tuple(map(int, backup.get("lags_ms", ()))),
         )
         if _is_consistent(manifest):
             return manifest
@@ -160,7 +172,9 @@ def _is_consistent(manifest: Manifest) -> bool:
     groups = {(group.role, group.gid) for group in manifest.groups}
     return (
         manifest.cluster_id.isprintable()
-        and abs(manifest.made_ms) <= _MADE_MS_MAX
+        and max(abs(manifest.made_ms), abs(manifest.clock_ms)) <= _MADE_MS_MAX
+        and len(manifest.lags_ms) in (0, len(groups))
+        and all(0 <= lag_ms <= _MADE_MS_MAX for lag_ms in manifest.lags_ms)
         and all(0 <= number <= NUMBER_MAX for number in (manifest.level, manifest.map_time_ms, manifest.number))
         and len(groups) == len(manifest.groups)
         and all(group.role in ROLES and group.store for group in manifest.groups)  # both become parts of paths

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from enum import StrEnum
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import NamedTuple
 
 from raftkv.backup.at_rest import Saved, SavedCollection
+from raftkv.backup.clocks import Ttls
 from raftkv.backup.rebuilding import Rebuilder
-from raftkv.backup.restoring import PUTS_AT_ONCE
+from raftkv.backup.selected import PUTS_AT_ONCE
 from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
@@ -38,9 +39,9 @@ class Change(NamedTuple):
         return cls(action, TYPE_NAMES[saved.root.kind if isinstance(saved, SavedCollection) else 0], saved.key)
 
 
-async def preview(kv: RaftKV, pairs: Iterator[Saved], *, overwrite: bool) -> AsyncIterator[list[Change]]:
-    """Yield in batches what `restoring.bring_back` would do now. Raise RaftKVError."""
-    rebuilder, collections = Rebuilder(kv, Throttle(), set(), overwrite=overwrite), Collections(kv)
+async def preview(kv: RaftKV, pairs: Iterator[Saved], ttls: Ttls, *, overwrite: bool) -> AsyncIterator[list[Change]]:
+    """Yield in batches what `selected.bring_back` would do now. Raise RaftKVError."""
+    rebuilder, collections = Rebuilder(kv, Throttle(), ttls, set(), overwrite=overwrite), Collections(kv)
 
     async def action(saved: Saved) -> Action:
         found = await collections.get(saved.key)
@@ -53,5 +54,6 @@ async def preview(kv: RaftKV, pairs: Iterator[Saved], *, overwrite: bool) -> Asy
             return Action.KEEP
         return Action.OVERWRITE if isinstance(found, Collection) or found.value != saved.value else Action.REWRITE
 
+    pairs = filterfalse(ttls.has_expired, pairs)
     while batch := list(islice(pairs, PUTS_AT_ONCE)):
         yield list(map(Change.of, await gather_ordered(map(action, batch), PUTS_AT_ONCE), batch))

@@ -19,6 +19,7 @@ from zlib import crc32
 import msgpack
 
 from raftkv.backup.at_rest import SavedCollection
+from raftkv.backup.clocks import Ttls
 from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
@@ -44,7 +45,7 @@ REBUILT_AT_ONCE = 8
 MARKER = b":restore-incomplete:"
 _SUFFIX_BYTES_MAX = 64
 _AHEAD_MS = 24 * 3_600_000
-"""Far less than a full restore adds to the cluster time (`restoring.GAP_MS`)."""
+"""Far less than a full restore adds to the cluster time (`clocks.GAP_MS`)."""
 _Get = Callable[[bytes], Awaitable[Value | None]]
 
 
@@ -60,12 +61,12 @@ class _Step(NamedTuple):
     is_first: bool
     is_last: bool
 
-    def as_write(self) -> Item:
+    def as_write(self, left_ms: int) -> Item:
         """All elements are new, so the replies are those that an empty collection gives, except for a list's length."""
         operations: list[Operation] = [[op.DELETE]] if self.is_first else []
         operations += operations_adding(self.saved.root.kind, list(itertools.chain.from_iterable(self.elements)))
-        if self.is_last and self.saved.left_ms:
-            operations.append([op.EXPIRE, self.saved.left_ms])
+        if self.is_last and left_ms:
+            operations.append([op.EXPIRE, left_ms])
         for operation in operations:
             if operation[0] == op.LIST_PUSH:
                 operation[1] |= op.QUIET
@@ -80,7 +81,8 @@ class Rebuilder:
     `incomplete` has the keys that may lack some of their elements so far.
     """
 
-    def __init__(self, kv: RaftKV, throttle: Throttle, incomplete: set[bytes], *, overwrite: bool) -> None:
+    def __init__(self, kv: RaftKV, throttle: Throttle, ttls: Ttls, incomplete: set[bytes], *, overwrite: bool) -> None:
+        self._ttls = ttls
         self._incomplete = incomplete
         self._kv = kv
         self._throttle = throttle
@@ -103,6 +105,24 @@ class Rebuilder:
                 return None
         self._incomplete.discard(key)
         return True
+
+    async def discard(self, saved: SavedCollection) -> None:
+        """Delete what an interrupted restore has left of a collection that has expired since. It has no TTL yet."""
+        if (step := next(_steps(saved))).is_last:
+            return
+        marker, attempts = marker_of(saved.key, await self._kv.shard_count()), self._kv.attempts()
+        while True:
+            txn = Transaction(self._kv._cluster, self._kv._read, flags=TYPED)
+            try:
+                async with self._slots, txn:
+                    if await txn._get(marker) is not None and await self._may_write(txn._get, step, marker, b""):
+                        await txn.delete(saved.key)
+                        await txn.delete(marker)
+                return
+            except _Changed:  # the key is a client's now
+                return
+            except (Conflict, Aborted) as error:
+                await attempts.failed(txn, error)
 
     async def would_rebuild(self, saved: SavedCollection) -> bool | None:
         """Return what `rebuild` would, without writing."""
@@ -128,8 +148,10 @@ class Rebuilder:
         A group also reports a conflict if the stored pages that a step touches exceed its work limit, which happens in
         a sorted set with large members. So a step is halved after a conflict. The first touches no stored page.
         """
-        key, item, attempts = step.saved.key, step.as_write(), self._kv.attempts()
+        key, item, attempts = step.saved.key, step.as_write(0), self._kv.attempts()
         await self._throttle.wait(len(key) + len(item.value))
+        if step.is_last and step.saved.left_ms:
+            item = step.as_write(self._ttls.left_ms(step.saved))
         while True:
             txn = Transaction(self._kv._cluster, self._kv._read, flags=TYPED)
             try:

@@ -1,7 +1,10 @@
-"""Restores a backup: all keys into an empty cluster, or selected keys into a cluster that is in use.
+"""Restores all keys of a backup into an empty cluster.
 
 `raftkv/machines/group/restores.py` defines the steps of a full restore. Each is idempotent, and any client with the
 backup may run it, so an interrupted restore is simply started again. Raises BackupError and RaftKVError.
+
+The clocks of closed shards stand still, so a TTL is right only if it is stored for the moment at which the cluster
+opens. A full restore therefore stores expiring keys last, and all of them again if it is resumed.
 """
 
 from __future__ import annotations
@@ -9,16 +12,17 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from contextlib import aclosing
 from typing import NamedTuple
 
 import msgpack
 
-from raftkv.backup.at_rest import Saved
+from raftkv.backup.at_rest import Saved, SavedCollection
+from raftkv.backup.clocks import Ttls, left_after
 from raftkv.backup.errors import BackupError
 from raftkv.backup.instant import check_level
 from raftkv.backup.manifest import Manifest
-from raftkv.backup.rebuilding import Rebuilder
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
@@ -29,11 +33,9 @@ from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Unavailable, VersionMismatch
+from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.replies.restores import Restore
 
-GAP_MS = 1 << 30
-"""How far the restored cluster's map time is above the backup's, at least. Its versions are 2^40 above by that."""
 BATCH_PAIRS = 2_000
 BATCH_BYTES = 900 * 1024
 BATCHES_AT_ONCE = 12
@@ -42,8 +44,12 @@ QUEUED_S = 0.5
 second is sent again, which would overload a slow link or disk further."""
 MARK_S = 1.0
 """How often the controllers are told how far the restore is."""
+LATE_S_MAX = 1.0
+"""If storing the expiring keys takes longer, they would expire late by that much, so they are stored a second time."""
+HELD_BYTES_MAX = 64 << 20
+PAIR_BYTES = 200
+"""Expiring keys are read from the backup only once if they fit into HELD_BYTES_MAX, with this overhead for each."""
 OPEN_POLL_S = 0.05
-PUTS_AT_ONCE = 64
 NOT_EMPTY = (
     "the cluster is not empty, and nothing was changed: restore into a new cluster, or restore selected keys into "
     "this one with --only PREFIX"
@@ -55,26 +61,28 @@ class Mark(NamedTuple):
 
     If `key` holds a collection, its pages below number `page` are stored too. Earlier releases stored a mark
     without `page` if that was 0.
+
+    Unless `age_ms` is None, the strings that expire are not among the stored pairs, and neither are the collections
+    that had expired when the backup was that old. Release 0.6.0, which would lose them, can't decode such a mark.
     """
 
     shard: int = 0
     key: bytes = b""
     pairs: int = 0
     page: int = 0
+    age_ms: int | None = None
 
     def encode(self) -> bytes:
-        encoded: bytes = msgpack.packb(self)
+        encoded: bytes = msgpack.packb(self[:-1] if self.age_ms is None else self)
         return encoded
 
 
-def floor_of(manifest: Manifest, now_ms: int) -> int:
-    """Return the map time at which a cluster opens that is restored at Unix time `now_ms`.
+class _Batch(NamedTuple):
+    """`mark` says where the next batch begins."""
 
-    The cluster that was backed up may have gone on, and so may one that was restored from the same backup before.
-    Neither can be asked. But their map time is no faster than the time of day, so the backup's age leads above both.
-    The second GAP_MS is for a clock by which the backup has yet to be made.
-    """
-    return manifest.map_time_ms + GAP_MS + max(0, GAP_MS + now_ms - manifest.made_ms)
+    pairs: list[Pair | Piece]
+    size_bytes: int
+    mark: Mark
 
 
 class Restoring:
@@ -89,6 +97,7 @@ class Restoring:
         self._client = client
         self._map = shard_map
         self._restore = restore
+        self._was_begun = bool(restore.mark)
         self.mark = Mark(*msgpack.unpackb(restore.mark)) if restore.mark else Mark()
 
     @classmethod
@@ -105,36 +114,84 @@ class Restoring:
             raise BackupError(NOT_EMPTY)
         return cls(client, shard_map, restore)
 
+    async def choose_ttls(self, ttls: Ttls) -> None:
+        """Adapt `mark` to how TTLs are restored, which an interrupted restore may have done differently."""
+        before = self.mark
+        if ttls.are_resumed:
+            self.mark = before if before.age_ms is None else Mark()
+        elif before.age_ms is None:
+            self.mark = before._replace(age_ms=0 if self._was_begun else ttls.age_ms())
+        if self.mark != before or not self._was_begun:
+            await self._client.mark_restore(self._restore.number, self.mark.encode())
+
     async def fill(self, pairs: Iterable[tuple[int, Saved]], throttle: Throttle, show: Callable[[Mark], None]) -> None:
         """Store the backup's `pairs`, which are those from `mark` on, each with its shard in the backup."""
         loop = asyncio.get_running_loop()
-        under_way: deque[asyncio.Task[Mark]] = deque()
         marked_s = loop.time()
-        try:
-            for batch, size_bytes, mark in _batches(pairs, self.mark, throttle.step_bytes(BATCH_BYTES)):
-                await throttle.wait(size_bytes)
-                under_way.append(loop.create_task(self._store(batch, size_bytes, mark, len(under_way) + 1)))
-                await asyncio.sleep(0)
-                while under_way and (len(under_way) >= self._at_once or under_way[0].done()):
-                    self.mark = await under_way.popleft()
-                    show(self.mark)
+        batches = _batches(pairs, self.mark, throttle.step_bytes(BATCH_BYTES))
+        async with aclosing(self._store_all(batches, throttle)) as marks:
+            async for self.mark in marks:
+                show(self.mark)
                 if loop.time() - marked_s >= MARK_S:
                     await self._client.mark_restore(self._restore.number, self.mark.encode())
                     marked_s = loop.time()
-            while under_way:
-                self.mark = await under_way.popleft()
-                show(self.mark)
-        finally:
-            for task in under_way:
-                task.cancel()
-            await asyncio.gather(*under_way, return_exceptions=True)
+
+    async def fill_expiring(
+        self,
+        pairs: Callable[[], Iterable[tuple[int, Saved]]],
+        ttls: Ttls,
+        throttle: Throttle,
+        show: Callable[[Mark], None],
+    ) -> None:
+        """After `fill`, store the expiring keys among all of the backup's `pairs`. Call `complete` right afterwards.
+
+        A second pass stores the TTLs for the time at which it will end, judging by the first, and waits until then.
+        """
+        if (begun_ms := self.mark.age_ms) is None:
+            return
+        loop, held = asyncio.get_running_loop(), await _expiring(pairs())
+        lead_s, age_ms = 0.0, max(begun_ms, ttls.age_ms())
+        # No command removes a key, so an expired one that may be stored already gets the shortest TTL instead.
+        absent_ms = begun_ms if self._was_begun else age_ms
+        for is_first in (True, False):
+            began_s = loop.time()
+            ttls.expired = 0
+            retimed = _retimed(pairs() if held is None else held, ttls, age_ms, absent_ms, begun_ms)
+            batches = _batches(retimed, Mark(), throttle.step_bytes(BATCH_BYTES))
+            async with aclosing(self._store_all(batches, throttle)) as marks:
+                async for mark in marks:
+                    show(mark)
+            took_s = loop.time() - began_s
+            if not is_first or took_s <= LATE_S_MAX:
+                return await asyncio.sleep(lead_s - took_s)
+            lead_s, age_ms = took_s, max(age_ms, ttls.age_ms() + int(took_s * 1000))
 
     async def complete(self) -> None:
         """Tell the controllers that all pairs are there. The groups then open by themselves."""
         if not await self._client.end_restore(self._restore.number, is_complete=True):
             raise BackupError("another client has cancelled the restore")
 
+    async def _store_all(self, batches: Iterable[_Batch], throttle: Throttle) -> AsyncGenerator[Mark]:
+        """Store several batches at a time. Yield the mark of each once it and all before it are stored."""
+        loop = asyncio.get_running_loop()
+        under_way: deque[asyncio.Task[Mark]] = deque()
+        try:
+            for batch, size_bytes, mark in batches:
+                await throttle.wait(size_bytes)
+                under_way.append(loop.create_task(self._store(batch, size_bytes, mark, len(under_way) + 1)))
+                await asyncio.sleep(0)
+                while under_way and (len(under_way) >= self._at_once or under_way[0].done()):
+                    yield await under_way.popleft()
+            while under_way:
+                yield await under_way.popleft()
+        finally:
+            for task in under_way:
+                task.cancel()
+            await asyncio.gather(*under_way, return_exceptions=True)
+
     async def _store(self, batch: list[Pair | Piece], size_bytes: int, mark: Mark, in_flight: int) -> Mark:
+        if not batch:
+            return mark
         loop = asyncio.get_running_loop()
         owners = self._map.owners
         shards = len(owners)
@@ -176,36 +233,71 @@ class Gauge:
         return (shard + min(1.0, (stored_bytes - self._before_bytes) / max(1.0, self._shard_bytes))) / self._shards
 
 
-def _batches(
-    pairs: Iterable[tuple[int, Saved]], begun: Mark, batch_bytes: int
-) -> Iterator[tuple[list[Pair | Piece], int, Mark]]:
-    """Yield the pairs from `begun` on in batches, each with its size and with the mark behind it.
+def _batches(pairs: Iterable[tuple[int, Saved | Piece | None]], begun: Mark, batch_bytes: int) -> Iterator[_Batch]:
+    """Yield the pairs from `begun` on in batches, without those that its `age_ms` leaves out.
 
-    A page counts as a pair towards the length of a batch, which may end within a collection.
+    A page counts as a pair towards the length of a batch, which may end within a collection. So does None and a pair
+    that is left out, so that the caller's event loop keeps running.
     """
     batch: list[Pair | Piece] = []
-    size_bytes = pages = 0
-    before = begun.pairs
+    size_bytes = length = 0
+    before, age_ms, key = begun.pairs, begun.age_ms, b""
     for shard, pair in pairs:
-        size_bytes += len(pair.key) + len(pair.value)
+        length += 1
+        if pair is not None:
+            key = pair.key
+            if not isinstance(pair, SavedCollection):
+                if age_ms is None or not pair.left_ms:
+                    batch.append(pair)
+                    size_bytes += len(key) + len(pair.value)
+            elif not 0 < pair.left_ms <= (age_ms or 0):
+                root = pair.root._replace(left_ms=left_after(pair, age_ms or 0))
+                batch.append(piece := Piece(*root, []))
+                size_bytes += len(key) + len(pair.value)
+                for number, page in pair.pages(begun.page if key == begun.key else 0):
+                    if piece.pages and (length >= BATCH_PAIRS or size_bytes >= batch_bytes):
+                        yield _Batch(batch, size_bytes, Mark(shard, key, before, number, age_ms))
+                        piece = Piece(*root, [])
+                        batch, size_bytes, length = [piece], len(key) + len(pair.value), 1
+                    piece.pages.append((number, page))
+                    size_bytes += len(page)
+                    length += 1
+            before += 1
+        if length >= BATCH_PAIRS or size_bytes >= batch_bytes:
+            yield _Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
+            batch, size_bytes, length = [], 0, 0
+    if length:
+        yield _Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
+
+
+async def _expiring(pairs: Iterable[tuple[int, Saved]]) -> list[tuple[int, Saved]] | None:
+    """Return the pairs that expire, or None if they would take too much memory."""
+    held, size_bytes = [], 0
+    for number, (shard, pair) in enumerate(pairs):
+        if pair.left_ms:
+            held.append((shard, pair))
+            size_bytes += len(pair.key) + len(pair.value) + PAIR_BYTES
+            if size_bytes > HELD_BYTES_MAX:
+                return None
+        if number % BATCH_PAIRS == 0:
+            await asyncio.sleep(0)
+    return held
+
+
+def _retimed(
+    pairs: Iterable[tuple[int, Saved]], ttls: Ttls, age_ms: int, absent_ms: int, begun_ms: int
+) -> Iterator[tuple[int, Pair | Piece | None]]:
+    """Yield each expiring pair with its TTL at `age_ms`, and None for the others. A collection comes without its pages.
+
+    Strings that expire by `absent_ms` and collections that expire by `begun_ms` were never stored, and are left out.
+    """
+    for shard, pair in pairs:
+        ttls.expired += 0 < pair.left_ms <= age_ms
         if isinstance(pair, Pair):
-            batch.append(pair)
+            yield shard, Pair(pair.key, pair.value, left_after(pair, age_ms)) if pair.left_ms > absent_ms else None
         else:
-            batch.append(piece := Piece(*pair.root, []))
-            for number, page in pair.pages(begun.page if pair.key == begun.key else 0):
-                if piece.pages and (len(batch) + pages >= BATCH_PAIRS or size_bytes >= batch_bytes):
-                    yield batch, size_bytes, Mark(shard, pair.key, before, number)
-                    piece = Piece(*pair.root, [])
-                    batch, size_bytes, pages = [piece], len(pair.key) + len(pair.value), 0
-                piece.pages.append((number, page))
-                size_bytes += len(page)
-                pages += 1
-        before += 1
-        if len(batch) + pages >= BATCH_PAIRS or size_bytes >= batch_bytes:
-            yield batch, size_bytes, Mark(shard, pair.key + b"\0", before)
-            batch, size_bytes, pages = [], 0, 0
-    if batch:
-        yield batch, size_bytes, Mark(shard, pair.key + b"\0", before)
+            piece = Piece(pair.key, pair.value, left_after(pair, age_ms), pair.root.kind, [])
+            yield shard, piece if pair.left_ms > begun_ms else None
 
 
 async def check_target(client: BackupClient, kv: RaftKV) -> None:
@@ -244,36 +336,3 @@ async def wait_until_open(client: BackupClient) -> None:
             if loop.time() > deadline_s:
                 raise Unavailable(f"group {gid} has not heard from the controllers for {client.timeout_s:g} s")
             await asyncio.sleep(OPEN_POLL_S)
-
-
-async def bring_back(
-    kv: RaftKV,
-    pairs: Iterator[Saved],
-    throttle: Throttle,
-    done: Callable[[bool], None],
-    incomplete: set[bytes],
-    *,
-    overwrite: bool,
-) -> None:
-    """Store pairs by ordinary writes. `done` is told for each whether it was stored, or its key was there and stays.
-
-    `incomplete` has the collections that may lack elements, also after an exception. After a return these are the ones
-    that a client has changed while they were incomplete; `done` isn't told of them.
-    """
-    rebuilder = Rebuilder(kv, throttle, incomplete, overwrite=overwrite)
-
-    async def put(key: bytes, value: bytes, left_ms: int) -> bool:
-        await throttle.wait(len(key) + len(value))
-        try:
-            await kv.put(key, value, if_version=None if overwrite else 0, ttl_s=left_ms / 1000 or None)
-        except VersionMismatch:
-            return False
-        return True
-
-    async def put_some() -> None:
-        for pair in pairs:
-            is_stored = await (put(*pair) if isinstance(pair, Pair) else rebuilder.rebuild(pair))
-            if is_stored is not None:
-                done(is_stored)
-
-    await gather_ordered([put_some() for _ in range(PUTS_AT_ONCE)], PUTS_AT_ONCE)

@@ -15,6 +15,7 @@ from raftkv.protocol.replies.status import (
     RoleStatus,
     StatusReply,
 )
+from raftkv.protocol.runtime.wall_clock import wall_clock
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
@@ -58,6 +59,7 @@ class StatusReporter:
             "levels": list(store.release.first),
             "pid": self.pid,
             "uptime_s": now_s - self.started_s,
+            "unix_ms": int(wall_clock()() * 1000),
             "cluster_id": identity.cluster_id.hex(),
             "store_id": identity.store_id.hex(),
             "members": _addresses_by_id(options, replica, peers),

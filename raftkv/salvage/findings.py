@@ -54,12 +54,13 @@ class Findings:
             if survivor.role == "coordinator" or (survivor.role == "shardkv" and survivor.gid in places)
         ]
         latest = max(self.survivors, key=_latest_ms)
+        made_ms = max(survivor.candidate.source.modified_ms for survivor in (latest, *self._included))
         self.manifest = Manifest(
             cluster_id=selection.cluster_id.hex(),
             level=max(survivor.level for survivor in self.survivors),
             halt=0,
             map_time_ms=_latest_ms(latest),
-            made_ms=latest.candidate.source.modified_ms,
+            made_ms=made_ms,
             places=places,
             groups=tuple(_files_of(survivor) for survivor in self._included),
             salvage=Salvaged(
@@ -67,6 +68,7 @@ class Findings:
                 self.shards(Condition.MISSING),
                 self.shards(Condition.OMITTED),
             ),
+            lags_ms=tuple(made_ms - survivor.candidate.source.modified_ms for survivor in self._included),
         )
         self.contents = Contents(self.manifest, [survivor.engine for survivor in self._included])
 

@@ -14,10 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftkv.backup.clocks import floor_of
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import decode_manifest
-from raftkv.backup.restoring import Gauge, floor_of
+from raftkv.backup.restoring import Gauge
 from raftkv.backup.stream import StreamReader, write_stream
 from raftkv.machines.revisions import revision_after
 from tests.backup.fake_files import Files, add, names, unseen
@@ -148,7 +149,7 @@ def test_a_symlink_keeps_a_backup(directory: Directory, link: str, is_absolute: 
 def test_a_dangling_symlink_to_another_directory_stops_only_pruning(directory: Directory, tmp_path: Path) -> None:
     add(directory, Files("a"))
     (directory.path / "golden.json").symlink_to(tmp_path / "unmounted" / "golden.json")
-    directory.check_cluster("c" * 32)
+    directory.catalog().check_cluster("c" * 32)
     add(directory, Files("b"))
     with pytest.raises(BackupError, match=r"golden\.json can't be read: No such file"):
         directory.prune(1)
@@ -167,9 +168,9 @@ def test_a_file_system_that_can_not_sync_directories_is_explained(
 
 def test_a_directory_is_for_one_cluster_and_one_backup_at_a_time(directory: Directory) -> None:
     add(directory, Files("a"))
-    directory.check_cluster("c" * 32)
+    directory.catalog().check_cluster("c" * 32)
     with pytest.raises(BackupError, match="another cluster"):
-        directory.check_cluster("d" * 32)
+        directory.catalog().check_cluster("d" * 32)
     other = Files("a").manifest._replace(cluster_id="d" * 32)
     directory.complete(other)
     with pytest.raises(BackupError, match="several clusters"):

@@ -9,10 +9,12 @@ import pytest
 
 from raftkv.backup import rebuilding
 from raftkv.backup.at_rest import SavedCollection
+from raftkv.backup.clocks import GAP_MS, Ttls
 from raftkv.backup.preview import Action, preview
 from raftkv.backup.rebuilding import MARKER, marker_of
 from raftkv.backup.requests import BackupClient
-from raftkv.backup.restoring import GAP_MS, Restoring, bring_back, wait_until_open
+from raftkv.backup.restoring import Restoring, wait_until_open
+from raftkv.backup.selected import bring_back
 from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
@@ -65,9 +67,11 @@ async def restore(
 ) -> str:
     done: list[bool] = []
     incomplete: set[bytes] = set()
-    ((change,),) = [batch async for batch in preview(kv, iter([saved]), overwrite=overwrite)]
+    ((change,),) = [batch async for batch in preview(kv, iter([saved]), Ttls(), overwrite=overwrite)]
     try:
-        await bring_back(kv, iter([saved]), throttle or Throttle(), done.append, incomplete, overwrite=overwrite)
+        await bring_back(
+            kv, iter([saved]), Ttls(), throttle or Throttle(), done.append, incomplete, overwrite=overwrite
+        )
     except InterruptedError:
         assert (done, incomplete) == ([], {KEY})
         return "interrupted"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from unittest.mock import AsyncMock, Mock
 
 import msgpack
@@ -34,7 +33,7 @@ def test_a_restore_resumes_at_a_mark_of_an_earlier_release() -> None:
 
 def test_backup_and_restore_are_refused_below_the_floor() -> None:
     client = Mock(["standing"], standing=AsyncMock(return_value=Mock(level=PRESENT.level(FLOOR.number - 1))))
-    for start in (take(client, time.time).__aenter__(), check_target(client, Mock([]))):
+    for start in (take(client).__aenter__(), check_target(client, Mock([]))):
         with pytest.raises(BackupError, match="has version 4, and this client requires version 5: run `raftkv-ctl upg"):
             asyncio.run(start)
 

@@ -34,7 +34,9 @@ def test_backup_and_export_open_whole(version: str, tmp_path: Path) -> None:
             ran = run(*arguments, "--timeout", str(HANG_S), **login)
             assert ran.code == 0, ran
 
-        command("raftkv-ctl", "restore", str(tmp_path / "backup"), *["--users"] * ("users" in expected))
+        command(
+            "raftkv-ctl", "restore", str(tmp_path / "backup"), "--resume-ttls", *["--users"] * ("users" in expected)
+        )
         restored = stored(kv)
         assert {key: value for key, value, _ in restored} == values
         assert all(new > old for (*_, new), (*_, old) in zip(restored, expected["pairs"], strict=True))

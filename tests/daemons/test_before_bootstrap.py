@@ -40,7 +40,7 @@ VALID_COMMANDS = [
 ]
 REQUESTS = [(request, verb, body) for request, verb, body in SAMPLES if verb != Verb.GATEWAY]
 REQUESTS += [(request, *encode(request)) for request in VALID_COMMANDS]
-VARYING = {"version", "levels", "uptime_s", "store_id", "free_bytes", "events", "now_ms", "clients"}
+VARYING = {"version", "levels", "uptime_s", "unix_ms", "store_id", "free_bytes", "events", "now_ms", "clients"}
 """The fields whose values depend on the release or on chance."""
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.backup.clocks import floor_of
 from raftkv.backup.errors import BackupError
-from raftkv.backup.restoring import floor_of
 from raftkv.machines.revisions import revision_after
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.halt import Halt

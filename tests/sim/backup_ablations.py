@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.backup import instant
+from raftkv.backup.clocks import Ttls
 from raftkv.backup.contents import Contents
 from raftkv.client.members import Group, look
 from raftkv.daemons.replica import backups
@@ -130,6 +131,10 @@ def groups_open_at_the_first_mark(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RestoreBook, "mark", lambda self, view, command: self.end(view, command.restore, True, 0))
 
 
+def ttls_resume(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Ttls, "age_ms", lambda self: 0)
+
+
 def half_moved_shard_counts(patch: pytest.MonkeyPatch) -> None:
     """A shard that moves is taken from its next owner, which may have only a part of it."""
     places_of = instant.places_of
@@ -174,6 +179,7 @@ BACKUP_ABLATIONS = {
     "backup aborts all prepared transactions": Ablation(prepared_transactions_aborted, BUSY, HISTORY, 20),
     "a backup doesn't count votes": Ablation(votes_not_counted, LISTS, HISTORY, 20, late_decisions),
     "a cancelled restore is served": Ablation(cancelled_restore_stays, RESTORES, ("RestoreIsWhole",), 10),
+    "a restore doesn't subtract the backup's age": Ablation(ttls_resume, RESTORES, ("RestoreKeepsDeadlines",), 10),
     "groups serve before the restore is complete": Ablation(
         groups_open_at_the_first_mark, RESTORES, ("RestoreIsWhole",), 10
     ),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
@@ -51,8 +50,7 @@ def make_thin(rig: Rig, clerk: Clerk, bytes_per_s: int) -> None:
 
 async def back_up(rig: Rig, clerk: Clerk) -> int:
     """Take a backup, and return its size."""
-    loop = asyncio.get_running_loop()
-    async with BackupClient(rig.cluster.controllers, rng=clerk.rng) as client, take(client, loop.time) as instant:
+    async with BackupClient(rig.cluster.controllers, rng=clerk.rng) as client, take(client) as instant:
         fetcher = Fetcher(client, instant, Throttle())
         return sum([len(chunk) for path in instant.manifest.files async for chunk in fetcher.chunks(path)])
 

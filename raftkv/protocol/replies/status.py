@@ -188,6 +188,7 @@ class HealthReply(TypedDict):
     not_ready: list[tuple[str, str]]  # (readiness check, problem)
     level: int  # the cluster version
     auth: AuthStatus
+    unix_ms: NotRequired[int]  # the daemon's wall clock; 0.6.0 doesn't report it
 
 
 class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, CoordinatorStatus):

@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from raftkv.backup.clocks import GAP_MS
 from raftkv.backup.requests import BackupClient
-from raftkv.backup.restoring import GAP_MS, Restoring
+from raftkv.backup.restoring import Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.role import ShardKvRole

@@ -84,7 +84,7 @@ class BackupUser:
         assert loop is not None
         disk = SimDisk(Media(self._rng, self._process.world.disk_profile), loop, lambda: None)
         began_ns = self._recorder.now_ns()
-        async with take(client, loop.time, self._stores) as instant:
+        async with take(client, self._stores) as instant:
             ended_ns = self._recorder.now_ns()
             contents = await download(client, instant, disk)
         self._stores = [group.store for group in instant.manifest.groups]

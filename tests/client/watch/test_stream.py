@@ -8,8 +8,9 @@ import weakref
 
 import pytest
 
+from raftkv.backup.clocks import GAP_MS
 from raftkv.backup.requests import BackupClient
-from raftkv.backup.restoring import GAP_MS, Restoring
+from raftkv.backup.restoring import Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.watch.cursors import decode_token, encode_token
 from raftkv.client.watch.events import Change, Changes, Progress, Reset, Synced

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from raftkv.backup.instant import take
 from raftkv.backup.requests import BackupClient
 from raftkv.sim.disk import Media, SimDisk
@@ -18,6 +16,6 @@ async def backed_up(client: TxnClient) -> dict[bytes, bytes]:
     controllers = list(client.rig.cluster.groups[0].addresses.values())
     async with (
         BackupClient(controllers, rng=client.rng) as backups,
-        take(backups, asyncio.get_running_loop().time) as instant,
+        take(backups) as instant,
     ):
         return {pair.key: pair.value for _, pair in (await download(backups, instant, disk)).pairs()}

@@ -15,6 +15,7 @@ members            Replace, Add, Remove and Lead
 nodes/             Init, Nodes, Scale, Drain, Decommission and Repair
 upgrade            Upgrade
 retain             Retain, and other commands' notices about retention rules
+lost_rules         sets retention rules again after Restore and Leave --lost
 verify             Verify
 backups/           Backup, Backups and Restore
 users              Users, Secret, Allow, Deny and Auth; users_table has their entries

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from raftkv.backup.catalog import Catalog
+from raftkv.backup.clocks import dated_after
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError, RestoreInProgress
 from raftkv.backup.fetching import Fetcher
@@ -60,8 +61,8 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
     if problem := missing_packages("verifying a backup in a directory", STORAGE_PACKAGES):
         raise LocalFailure(f"{call}: {problem}, or write a stream with `backup - > FILE`")
     with errors_with_advice(session, call, str(directory.path)) as advise, directory.writing():
-        async with take(client, time.time, directory.stores()) as instant:
-            directory.check_cluster(instant.manifest.cluster_id)
+        async with take(client, directory.stores()) as instant:
+            instant = _following(session, call, instant, directory.catalog())
             advise(RESUME)
             fetcher = Fetcher(client, instant, throttle)
             with byte_progress("Backup", instant.manifest.size_bytes) as advance:
@@ -83,8 +84,8 @@ async def _to_bucket(session: Session, call: Call, client: BackupClient, throttl
     with errors_with_advice(session, call, "the bucket") as advise:
         bucket, _ = await bucket_argument(session, call)
         async with bucket.writing():
-            async with take(client, time.time, bucket.stores()) as instant:
-                bucket.catalog.check_cluster(instant.manifest.cluster_id)
+            async with take(client, bucket.stores()) as instant:
+                instant = _following(session, call, instant, bucket.catalog)
                 advise(RESUME)
                 fetcher = Fetcher(client, instant, throttle)
                 with byte_progress("Backup", instant.manifest.size_bytes) as advance:
@@ -97,6 +98,18 @@ async def _to_bucket(session: Session, call: Call, client: BackupClient, throttl
             with _retention(session, call, advise, url):
                 removed = await bucket.prune(call.options.get("keep"))
     return _result(_fields(instant, fetcher), url, removed)
+
+
+def _following(session: Session, call: Call, instant: Instant, catalog: Catalog) -> Instant:
+    """Date a backup as the next one in `catalog`. Raise BackupError if that is another cluster's."""
+    catalog.check_cluster(instant.manifest.cluster_id)
+    manifest = dated_after(instant.manifest, catalog.manifests.values())
+    if manifest.made != instant.manifest.made:
+        noter(session, call)(
+            f"the clocks show {instant.manifest.made}, which is before the previous backup, so this one is dated "
+            f"{manifest.made}; correct the clocks, or back up to a new place if they are right"
+        )
+    return instant._replace(manifest=manifest)
 
 
 @contextmanager
@@ -123,7 +136,7 @@ async def _to_stream(session: Session, call: Call, client: BackupClient, throttl
         raise UsageError("Backup: --keep requires a directory or bucket; it can't be used with - (standard output)")
     descriptor = stream_descriptor(session, call, sys.stdout, "standard output")
     with errors_with_advice(session, call, "standard output") as advise:
-        async with take(client, time.time) as instant:
+        async with take(client) as instant:
             advise("the output is not a usable backup: start again")
             fetcher = Fetcher(client, instant, throttle)
             with byte_progress("Backup", instant.manifest.size_bytes) as advance:

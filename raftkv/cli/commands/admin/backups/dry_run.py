@@ -9,6 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from raftkv.backup.at_rest import Saved
+from raftkv.backup.clocks import Ttls
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.backup.preview import Action, Change
@@ -28,7 +29,7 @@ async def creations(pairs: Iterator[Saved]) -> AsyncIterator[list[Change]]:
 
 
 async def list_changes(
-    session: Session, call: Call, contents: Contents, changes: AsyncIterator[list[Change]], emit: Emit
+    session: Session, call: Call, contents: Contents, changes: AsyncIterator[list[Change]], ttls: Ttls, emit: Emit
 ) -> Done:
     """Print the `changes` of keys, and the users that the call creates. Return the summary."""
     totals: Counter[Action] = Counter()
@@ -41,7 +42,7 @@ async def list_changes(
             "changed after an interrupted restore; delete those marked `fail`, or use --overwrite"
         )
     made, kept = contents.manifest.made, totals.pop(Action.KEEP, 0)
-    fields = {"keys": totals.total(), "kept": kept}
+    fields = {"keys": totals.total(), "kept": kept, "expired": ttls.expired}
     restored = [] if "only_users" in call.options else [count(totals.total(), "key")]
     if call.options.keys() & {"users", "only_users"}:
         async with session.own_backup_client(call.options) as client:
@@ -49,9 +50,13 @@ async def list_changes(
         await emit([Change(Action.CREATE, "user", name.encode()) for name in new])
         fields |= {"users": len(new), "users_kept": len(contents.users) - len(new)}
         restored.append(count(len(new), "user"))
-    summary = f"would restore {' and '.join(restored)} as of {made}{kept_text(kept)}"
+    summary = f"would restore {' and '.join(restored)} as of {made}{kept_text(kept)}{expired_text(ttls)}"
     return Done({"summary": summary, "dry_run": True, "made": made, **fields})
 
 
 def kept_text(kept: int) -> str:
     return f"; {count(kept, 'key')} left as found, which --overwrite replaces" if kept else ""
+
+
+def expired_text(ttls: Ttls) -> str:
+    return f"; {count(ttls.expired, 'key')} expired since then, which --resume-ttls restores" if ttls.expired else ""

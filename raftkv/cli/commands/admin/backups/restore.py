@@ -10,9 +10,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
+from itertools import filterfalse
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.backup.at_rest import Saved
+from raftkv.backup.clocks import Clock, Ttls, floor_of, read_clock
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory, read_manifest
 from raftkv.backup.errors import BackupError
@@ -24,18 +26,18 @@ from raftkv.backup.restoring import (
     Gauge,
     Mark,
     Restoring,
-    bring_back,
     cancel,
     check_begin,
     check_target,
-    floor_of,
     wait_until_open,
 )
+from raftkv.backup.retention import saved_rules
 from raftkv.backup.scratch import scratch_directory
+from raftkv.backup.selected import bring_back
 from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
-from raftkv.cli.commands.admin.backups.dry_run import creations, kept_text, list_changes
+from raftkv.cli.commands.admin.backups.dry_run import creations, expired_text, kept_text, list_changes
 from raftkv.cli.commands.admin.backups.errors import Advise, errors_with_advice
 from raftkv.cli.commands.admin.backups.files import (
     bucket_argument,
@@ -44,8 +46,7 @@ from raftkv.cli.commands.admin.backups.files import (
     path_argument,
     stream_descriptor,
 )
-from raftkv.cli.commands.admin.retain import known_rules, retain_command
-from raftkv.cli.commands.pasting import suggest
+from raftkv.cli.commands.admin.lost_rules import rules_advice, set_rules_again
 from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges, shards_text
@@ -113,7 +114,7 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
                 await _check_may_add_users(session, call)
             if call.options.get("only_users"):
                 if emit:
-                    return await list_changes(session, call, await source.open(), creations(iter(())), emit)
+                    return await list_changes(session, call, await source.open(), creations(iter(())), Ttls(), emit)
                 advise(SOME_USERS_RESTORED)
                 summary, users = await _restore_users(session, call, await source.open())
                 return Done(
@@ -246,26 +247,37 @@ async def _check(contents: Contents, call: Call) -> Result:
     return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
 
 
+def _ttls(call: Call, manifest: Manifest, clock: Clock) -> Ttls:
+    return Ttls() if "resume_ttls" in call.options else Ttls.aged(manifest, clock)
+
+
 async def _preview_all(session: Session, call: Call, source: _Source, emit: Emit) -> Result:
     async with session.own_backup_client(call.options) as client:
         await check_target(client, session.kv(call.options))
         if await check_begin(client, source.manifest.id):
             note(f"{session.settings.program}: {call}: this would resume a restore, which has stored some of the keys")
+        ttls = _ttls(call, source.manifest, await read_clock(client))
     contents = await source.open()
     _note_requeued(session, call, contents)
-    return await list_changes(session, call, contents, creations(pair for _, pair in contents.sorted_pairs()), emit)
+    pairs = filterfalse(ttls.has_expired, (pair for _, pair in contents.sorted_pairs()))
+    return await list_changes(session, call, contents, creations(pairs), ttls, emit)
 
 
 async def _restore_all(session: Session, call: Call, source: _Source, advise: Advise) -> Result:
     manifest = source.manifest
     async with session.own_backup_client(call.options) as client:
         await check_target(client, session.kv(call.options))
+        is_closed, clock = await check_begin(client, manifest.id), await read_clock(client)
+        ttls = _ttls(call, manifest, clock)
         # A directory or bucket is verified first, so that a damaged one changes nothing. A stream may take hours to
         # read, so the cluster is closed to clients first.
         verified = None if source.is_stream else await source.open()
+        if verified and not is_closed and (rules := saved_rules(verified)):
+            await check_target(client, session.kv(call.options))
+            await set_rules_again(session, call, rules)  # closed shards accept none, but keep those they have
         try:
             advise(CLOSED)
-            restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
+            restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, clock.now_ms()))
         except (BackupError, BadRequest, Denied, NotAuthenticated):
             advise("")
             raise
@@ -277,43 +289,44 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
                 "--users restores; to add them afterwards, run the command with --only-users"
             )
         _note_requeued(session, call, contents)
-        shard, key, before, page = restoring.mark
-        if before or page:
-            note(f"{session.settings.program}: {call}: resuming after {count(before, 'key')}")
         throttle = Throttle(call.options.get("rate", 0))
         try:
-            with progress("Restore", BAR_STEPS, counted=False) as show:
-                gauge, began_s = Gauge(manifest, shard), time.monotonic()
-
-                def advance(mark: Mark) -> None:
-                    done = int(BAR_STEPS * gauge.share(mark.shard, restoring.stored_bytes))
-                    rate = int(restoring.stored_bytes / max(time.monotonic() - began_s, 0.001))
-                    show(done, f"{count(mark.pairs, 'key')}, {size_text(rate)}/s")
-
-                await restoring.fill(contents.pairs(start=(shard, key)), throttle, advance)
+            await restoring.choose_ttls(ttls)
+            await _fill(session, call, restoring, contents, throttle)
             if call.options.get("users"):  # before the cluster opens, so that the same command resumes it
                 added, users = await _restore_users(session, call, contents)
+            with progress("Expiring keys", None, counted=False) as show:
+                await restoring.fill_expiring(
+                    contents.pairs, ttls, throttle, lambda mark: show(mark.pairs, count(mark.pairs, "key"))
+                )
             advise("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
             await restoring.complete()
         except (BackupError, BadRequest):  # another client has ended the restore
             advise("")
             raise
-        advise(OPENING)
+        rules = saved_rules(contents)
+        advise("; ".join(filter(None, (OPENING, rules_advice(session, rules)))))
         await wait_until_open(client)
-    await _note_retention(session, call, contents)
-    keys = restoring.mark.pairs
-    summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}"
-    return Done({"summary": summary, "made": manifest.made, "keys": keys, **users})
+    if rules:
+        await set_rules_again(session, call, rules)
+    keys = restoring.mark.pairs - ttls.expired
+    summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}{expired_text(ttls)}"
+    return Done({"summary": summary, "made": manifest.made, "keys": keys, "expired": ttls.expired, **users})
 
 
-async def _note_retention(session: Session, call: Call, contents: Contents) -> None:
-    """Say what a full restore has done to retention, if the cluster or the backup has rules."""
-    own = {rule.prefix for rule in await known_rules(session, call) or ()}
-    if own:
-        note(f"{session.settings.program}: {call}: the journals were emptied, so only later changes can be undone")
-    saved = {rule.prefix: rule.keep_ms for shard, _ in contents.shards.values() for rule in shard.rules}
-    if commands := [retain_command(session, prefix, saved[prefix] / 1000) for prefix in sorted(saved.keys() - own)]:
-        suggest(session, f"{call}: retention rules and old values are not restored; to set the rules, run:", *commands)
+async def _fill(session: Session, call: Call, restoring: Restoring, contents: Contents, throttle: Throttle) -> None:
+    begun = restoring.mark
+    if begun.pairs or begun.page:
+        note(f"{session.settings.program}: {call}: resuming after {count(begun.pairs, 'key')}")
+    with progress("Restore", BAR_STEPS, counted=False) as show:
+        gauge, began_s = Gauge(contents.manifest, begun.shard), time.monotonic()
+
+        def advance(mark: Mark) -> None:
+            done = int(BAR_STEPS * gauge.share(mark.shard, restoring.stored_bytes))
+            rate = int(restoring.stored_bytes / max(time.monotonic() - began_s, 0.001))
+            show(done, f"{count(mark.pairs, 'key')}, {size_text(rate)}/s")
+
+        await restoring.fill(contents.pairs(start=(begun.shard, begun.key)), throttle, advance)
 
 
 def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
@@ -365,8 +378,8 @@ async def _restore_selected(
     only: bytes = call.options["key"][0] if "key" in call.options else call.options.get("only", b"")
     shards: frozenset[int] | None = call.options.get("shards")
     async with session.own_backup_client(call.options) as client:
-        standing = await client.standing()
-    check_floor(standing)
+        check_floor(standing := await client.standing())
+        ttls = _ttls(call, contents.manifest, await read_clock(client))
     if shards is not None:
         await _ask_outcomes(session, call, contents, shards, standing.map_time_ms)
     _note_requeued(session, call, contents)
@@ -378,7 +391,7 @@ async def _restore_selected(
         pairs = (pair._replace(key=call.options["into"] + pair.key[len(only) :]) for pair in pairs)
     kv, overwrite = session.kv(call.options), "overwrite" in call.options
     if emit:
-        return await list_changes(session, call, contents, preview(kv, pairs, overwrite=overwrite), emit)
+        return await list_changes(session, call, contents, preview(kv, pairs, ttls, overwrite=overwrite), ttls, emit)
     stored: Counter[bool] = Counter()
     incomplete: set[bytes] = set()
     advise(SOME_KEYS_RESTORED)
@@ -390,7 +403,7 @@ async def _restore_selected(
 
         throttle = Throttle(call.options.get("rate", 0))
         try:
-            await bring_back(kv, pairs, throttle, done, incomplete, overwrite=overwrite)
+            await bring_back(kv, pairs, ttls, throttle, done, incomplete, overwrite=overwrite)
         finally:
             if incomplete:
                 advise(f"these collections may be incomplete: {_keys_text(incomplete)}; run the command again")
@@ -402,8 +415,10 @@ async def _restore_selected(
             f"changed them before their restore had finished: {_keys_text(incomplete)}; stop those clients, delete the "
             "collections, and run the command again"
         )
-    summary = f"{count(stored[True], 'key')} as of {made}{kept_text(stored[False])}"
-    return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})
+    summary = f"{count(stored[True], 'key')} as of {made}{kept_text(stored[False])}{expired_text(ttls)}"
+    return Done(
+        {"summary": summary, "made": made, "keys": stored[True], "kept": stored[False], "expired": ttls.expired}
+    )
 
 
 async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards: frozenset[int], now_ms: int) -> None:

@@ -183,6 +183,11 @@ RESTORE = Command(
             if_empty="removes the prefix from the restored keys; omit it to keep their names",
         ),
         Option(("--overwrite",), "with --only, --key or --shards: overwrite existing keys", variable=False),
+        Option(
+            ("--resume-ttls",),
+            "give keys the TTLs that they had in the backup, even if they have expired since",
+            variable=False,
+        ),
         Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
         Option(("--only-users",), "like --users, but restore no keys", variable=False),
         Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
@@ -194,6 +199,8 @@ RESTORE = Command(
     "BACKUP is a backup directory or s3://BUCKET/PREFIX (its latest backup is used), a backup-NUMBER.json there, a\n"
     "file written by `Backup -`, or - for standard input. Streams and buckets are copied to $TMPDIR first.\n"
     "TIMESTAMP is a time as `Backups`, `date` or a log prints it, or such as '2h ago'. Without a zone, it is local.\n"
+    "TTLs are reduced by the backup's age, and expired keys are left out. A full restore also sets the backup's\n"
+    "retention rules.\n"
     "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
     "interrupted restore.\n"
     "Users are restored only on request, because a backup may hold secrets that were revoked since. Existing users\n"

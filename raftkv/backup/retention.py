@@ -1,0 +1,33 @@
+"""Sets retention rules again in shards that a restore or a lost group has left without them.
+
+A rule is never shortened, because that would delete old values. Functions raise RaftKVError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from raftkv.client.kv import RaftKV
+from raftkv.client.undo.rules import read_rules
+
+if TYPE_CHECKING:
+    from raftkv.backup.contents import Contents
+
+
+def saved_rules(contents: Contents) -> dict[bytes, int]:
+    """Return the `keep_ms` of a backup's rules, by prefix. If its shards differ, the longest counts."""
+    return dict(sorted({(rule.prefix, rule.keep_ms) for shard, _ in contents.shards.values() for rule in shard.rules}))
+
+
+async def reinstate_rules(kv: RaftKV, saved: Mapping[bytes, int]) -> dict[bytes, int]:
+    """Give all shards the `saved` rules, and those that only some of them have. Return the rules that this has set."""
+    shards = range(await kv.shard_count())
+    found, changed = await read_rules(kv, b"", shards), {}
+    for prefix in sorted(found.keys() | saved.keys()):
+        states = found.get(prefix, {}).values()
+        keep_ms = max([saved.get(prefix, 0), *(state.keep_ms for state in states)])
+        if sum(state.keep_ms == keep_ms and state.floor_us > 0 for state in states) < len(shards):
+            await kv.retain(prefix, keep_ms / 1000, all=not prefix)
+            changed[prefix] = keep_ms
+    return changed
