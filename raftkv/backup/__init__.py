@@ -24,7 +24,9 @@ Files:
     bucket      the same in an S3 bucket
     ledger      the leases and fences that replace file locks in a bucket
     s3          requests to an object store, with retries
-    settings    the store's endpoint and credentials, from the environment or an AWS profile
+    settings    the store's endpoint and keys, from the environment
+    credentials the keys of an AWS profile or a role
+    variables   checks the AWS_* variables, and removes secrets from messages
     diagnosis   explains why a request to the store failed, and says whether to retry it
     stream      one backup as a tar stream
     contents    reads every key once from the checkpoints, keeping transactions atomic

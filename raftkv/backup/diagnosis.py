@@ -15,7 +15,8 @@ from urllib.parse import urlsplit
 from obstore.exceptions import InvalidPathError
 
 from raftkv.backup.errors import OTHER_STORES
-from raftkv.backup.settings import INSTANCE, Issuer, Settings, quoted
+from raftkv.backup.settings import Settings
+from raftkv.backup.variables import quoted
 
 
 class Panic(Exception):
@@ -96,22 +97,19 @@ class _Reply(NamedTuple):
 def explain(error: Exception, verb: str, settings: Settings, has_succeeded: bool) -> Failure:
     """`verb` is a key of _PERMISSIONS. `has_succeeded` says whether any request with these settings has."""
     text = str(error)
-    if settings.profile and settings.profile.problem:
-        return Failure(settings.profile.problem)
+    if settings.credentials and settings.credentials.problem:  # they have worked before
+        return Failure(settings.credentials.problem, is_transient=True)
     if isinstance(error, Panic):
-        return _of_panic(settings.issuer)
+        return Failure("obstore can't build the request", "check the AWS_* environment variables")
     if isinstance(error, InvalidPathError):
         name = quoted(_search(r'path: "(.*)"', text))
         return Failure(f"the name of the object {name} is not supported", "delete that object with another tool")
     reply = _reply_in(text)
-    if settings.issuer and re.search(rf"{settings.issuer.sign}|token file '|line: \d+, column", text):
-        failure = _of_issuer(text, reply, settings.issuer, has_succeeded)
-    elif reply.code or (reply.status == 403 and not reply.message and not is_web_page(text)):  # HEAD has no body
+    if reply.code or (reply.status == 403 and not reply.message and not is_web_page(text)):  # HEAD has no body
         return _of_store(reply, verb, settings.origin)
-    elif isinstance(error, NotImplementedError):
+    if isinstance(error, NotImplementedError):
         return Failure(quoted(text))
-    else:
-        failure = _of_transport(text, reply, verb, has_succeeded)
+    failure = _of_transport(text, reply, verb, has_succeeded)
     return failure._replace(advice="; ".join(filter(None, (failure.advice, _proxy_advice(text)))))
 
 
@@ -146,32 +144,6 @@ def _of_store(reply: _Reply, verb: str, origin: str) -> Failure:
     return Failure(f"the store replied {reply}", is_transient=reply.is_transient or is_gone)
 
 
-def _of_issuer(text: str, reply: _Reply, issuer: Issuer, has_succeeded: bool) -> Failure:
-    lead = f"no credentials were found at {issuer.name}"
-    if "token file '" in text:
-        return Failure(f"{lead}: {quoted(_search('(Failed to read .*)', text))}", "check that file and its permissions")
-    if reply.status == 404 and "/latest/meta-data/" in text:
-        return Failure(f"{lead}: the machine has no role", issuer.advice)
-    if reply.status and reply.status != 407:
-        is_transient = reply.is_transient or reply.code in ("Throttling", "IDPCommunicationError")
-        return Failure(f"{lead}: it replied {reply}", "" if is_transient else issuer.advice, is_transient)
-    if "Error performing" not in text:
-        return Failure(f"{lead}: its reply is not valid", issuer.advice)
-    cause = _of_transport(text, reply, "", has_succeeded)
-    if issuer is INSTANCE and not has_succeeded:  # most machines have none, so waiting is of no use
-        return Failure(f"{lead}: {cause.reason}", issuer.advice)
-    advice = "check that it is running and reachable" if cause.is_transient else cause.advice
-    return Failure(f"{lead}: {cause.reason}", advice, cause.is_transient)
-
-
-def _of_panic(issuer: Issuer | None) -> Failure:
-    if issuer is None:
-        return Failure("obstore can't build the request", "check the AWS_* environment variables")
-    url = os.environ.get("AWS_METADATA_ENDPOINT", "http://169.254.169.254")
-    advice = "; ".join(filter(None, (issuer.advice, _proxy_advice("", url) if issuer is INSTANCE else "")))
-    return Failure(f"no credentials were found at {issuer.name}: its reply is not valid, and may be a web page", advice)
-
-
 def _of_transport(text: str, reply: _Reply, verb: str, has_succeeded: bool) -> Failure:
     """Explain a failure that is no error reply of S3."""
     for sign, failure in _SIGNS.items():
@@ -200,11 +172,11 @@ def _of_transport(text: str, reply: _Reply, verb: str, has_succeeded: bool) -> F
     )
 
 
-def _proxy_advice(text: str, default_url: str = "https://") -> str:
+def _proxy_advice(text: str) -> str:
     """Name the proxy that may have failed. Without TLS, its errors look like those of the server."""
     from urllib.request import proxy_bypass
 
-    url = urlsplit(_search(r"performing [A-Z]+ (http\S+)", text) or default_url)
+    url = urlsplit(_search(r"performing [A-Z]+ (http\S+)", text) or "https://")
     names = [each for name in (f"{url.scheme}_proxy", "all_proxy") for each in (name.upper(), name)]
     variable, host = next(filter(os.environ.get, names), ""), url.hostname or "the server"
     is_suspect = re.search("ConnectFailed|Tunnel|ProxyAuth", text) or (url.scheme == "http" and not proxy_bypass(host))

@@ -8,11 +8,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import itertools
-import os
 import random
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -23,7 +21,8 @@ from obstore.store import S3Store
 
 from raftkv.backup.diagnosis import NO_STORE, Panic, explain, is_about_checksum, is_web_page
 from raftkv.backup.errors import BackupError, StoreRefused
-from raftkv.backup.settings import quoted, read_settings
+from raftkv.backup.settings import read_settings
+from raftkv.backup.variables import quoted
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
@@ -76,7 +75,7 @@ class Objects:
     """
 
     def __init__(self, bucket: str, prefix: str, note: Callable[[str], None]) -> None:
-        self._settings = read_settings(note)
+        self._settings = read_settings()
         self.url = f"s3://{bucket}/{prefix}".rstrip("/")
         self.note = note
         self.failures = 0
@@ -100,7 +99,7 @@ class Objects:
                 config=self._settings.config,
                 client_options=options,
                 retry_config=retries,
-                credential_provider=self._settings.profile,
+                credential_provider=self._settings.credentials,
             )
         except (BaseError, ValueError) as error:
             if "No CA certificates" in str(error):
@@ -233,7 +232,7 @@ class Objects:
         for attempts in itertools.count(1):
             store = self._store
             try:
-                with _catching_panics(is_silent=bool(self._settings.issuer) and not self._has_succeeded):
+                with _catching_panics():
                     result = await attempt()
             except (BaseError, OSError, NotImplementedError, Panic) as error:
                 if (remedy := _CHECKSUM_REMEDIES.get(verb, {})).keys() - store.config and is_about_checksum(error):
@@ -258,24 +257,13 @@ class Objects:
 
 
 @contextmanager
-def _catching_panics(*, is_silent: bool) -> Iterator[None]:
-    """Turn a panic of the library into `Panic`. It panics if a web page takes the place of a role's token or name.
-
-    Rust prints each panic, so `is_silent` discards standard error during the block. Such blocks must not overlap, which
-    holds until a request has succeeded.
-    """
-    with ExitStack() as stack:
-        if is_silent and sys.__stderr__:  # otherwise descriptor 2 was closed, and may be another file by now
-            stack.callback(os.close, saved := os.dup(2))
-            stack.callback(os.dup2, saved, 2)
-            with open(os.devnull, "wb") as null:
-                os.dup2(null.fileno(), 2)
-        try:
-            yield
-        except Exception as error:
-            if type(error).__name__ == "RustPanic":  # the class can't be imported
-                raise Panic from None
-            raise
+def _catching_panics() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if type(error).__name__ == "RustPanic":  # the class can't be imported
+            raise Panic from None
+        raise
 
 
 async def back_off(attempts: int) -> None:

@@ -1,7 +1,6 @@
 """A failure names its cause, gives advice that can help, and shows no secret. Every server here is a mock."""
 
 import asyncio
-import itertools
 import re
 
 import pytest
@@ -9,13 +8,12 @@ import pytest
 from raftkv.backup import s3
 from raftkv.backup.diagnosis import explain
 from raftkv.backup.errors import BackupError
-from raftkv.backup.settings import read_settings
+from raftkv.backup.settings import Settings, read_settings
 from raftkv.cli.programs import main
 from tests.buckets.backups import Files, back_up, bucket_at
-from tests.buckets.mocks import PAGE, empty_store, machine_role, notes_of_listing, self_signed
+from tests.buckets.mocks import PAGE, empty_store, notes_of_listing, self_signed
 from tests.buckets.proxy import Reply, error
 from tests.buckets.server import KEY, SECRET
-from tests.cli.clusters import run
 from tests.waiting import HANG_S
 
 KEYS = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
@@ -42,76 +40,8 @@ def fails(monkeypatch):
     return fails
 
 
-@pytest.fixture
-def token(tmp_path):
-    (tmp_path / "token").write_text(TOKEN)
-    return tmp_path / "token"
-
-
 def a_backup():
     asyncio.run(back_up(bucket_at("s3://backups/kv"), Files("a")))
-
-
-def test_a_machine_without_a_role(fails, serve):
-    fails(r":9: no credentials were found at the instance metadata service: Connection refused: set AWS_ACCESS_KEY_ID")
-    no_role = serve(lambda request: Reply(200, b"token") if request.method == "PUT" else Reply(404))
-    fails("the machine has no role: set AWS_ACCESS_KEY_ID", AWS_METADATA_ENDPOINT=no_role)
-    fails("metadata service: its reply is not valid", AWS_METADATA_ENDPOINT=serve(Reply(200, b"hello")))
-
-
-@pytest.mark.parametrize("method", ["PUT", "GET"], ids=["token", "role"])
-def test_a_web_page_from_the_metadata_service_is_explained_in_one_line(serve, method):
-    proxy = serve(lambda request: Reply(200, PAGE) if request.method == method else machine_role(request))
-    ran = run("raftkv-ctl", "backups", "s3://backups/kv", HTTP_PROXY=proxy, NO_PROXY="")
-    assert (ran.code, ran.err.count("\n")) == (1, 1), ran
-    assert re.search("metadata service: .* a web page: set AWS_ACCESS_KEY_ID.*; HTTP_PROXY sets a proxy", ran.err)
-
-
-@pytest.mark.parametrize("name", ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL_STS"])
-def test_the_address_of_an_issuer_needs_a_scheme(fails, name):
-    identity = {"AWS_WEB_IDENTITY_TOKEN_FILE": "/nonexistent/file", "AWS_ROLE_ARN": "role"} if "STS" in name else {}
-    fails(f"{name} must be a URL", **{name: "127.0.0.1:9"}, **identity)
-
-
-def test_empty_keys_are_not_mistaken_for_a_role(fails, serve):
-    store = serve(error(403, "InvalidAccessKeyId"))
-    fails("key from the empty variable AWS_ACCESS_KEY_ID", **dict.fromkeys(KEYS, ""), AWS_ENDPOINT_URL=store)
-
-
-def test_a_busy_metadata_service_is_asked_again(serve, monkeypatch):
-    counter = itertools.count()
-    monkeypatch.setenv("AWS_METADATA_ENDPOINT", serve(lambda it: machine_role(it) if next(counter) else Reply(429)))
-    monkeypatch.setenv("AWS_ENDPOINT_URL", serve(empty_store))
-    assert notes_of_listing() == []
-
-
-def test_the_agent_of_a_container_refuses(fails, serve, token, monkeypatch):
-    monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(token))
-    for agent, pattern in (
-        (serve(Reply(400, f"no trust in {TOKEN}".encode())), "agent: it replied 400 no trust in …: check the role"),
-        ("http://127.0.0.1:9", "in 4 attempts: .* agent: Connection refused: check that it is running"),
-    ):
-        fails(pattern, AWS_CONTAINER_CREDENTIALS_FULL_URI=f"{agent}/v1/credentials")
-    token.write_text(f"{TOKEN}\n")
-    fails("must have no line break")
-    token.unlink()
-    fails(f":9: no credentials .* token file '{token}': No such file")
-
-
-def test_the_web_identity_service_refuses(fails, serve, token, tmp_path, monkeypatch):
-    monkeypatch.setenv("SSL_CERT_FILE", certificate := self_signed(tmp_path / "sts"))
-    monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/backup")
-    monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(token))
-    fails(r"in 4 attempts: .*\(STS\): Connection refused: check that it is running")
-    for reply, pattern in (
-        (error(403, "AccessDenied", "Not authorized"), r"\(STS\): it replied 403 AccessDenied Not authorized: .*trust"),
-        (error(400, "ExpiredTokenException", "Token expired"), "Token expired: check AWS_WEB_IDENTITY_TOKEN_FILE"),
-        (error(400, "IDPCommunicationError"), "in 4 attempts: .*: try again later"),
-        (Reply(200, PAGE), r"\(STS\): its reply is not valid"),
-    ):
-        fails(pattern, AWS_ENDPOINT_URL_STS=serve(reply, certificate))
-    token.unlink()
-    fails(f"token file '{token}': No such file")
 
 
 @pytest.mark.parametrize("name", KEYS)
@@ -177,7 +107,7 @@ def test_an_endpoint_without_a_scheme_or_a_server(fails):
 def test_an_unknown_host_is_retried():
     """A real request would ask a name server, so this has the library's text."""
     text = 'HttpError { kind: Connect, ConnectError("dns error", Custom { error: "failed to lookup address" }) }'
-    failure = explain(OSError(text), "list", read_settings(print), has_succeeded=False)
+    failure = explain(OSError(text), "list", Settings("", {}, None), has_succeeded=False)
     assert failure == ("failed to lookup address", "check AWS_ENDPOINT_URL and the network", True)
 
 
@@ -238,4 +168,4 @@ def test_the_url_of_another_store_is_refused_with_the_way_that_works(command, sc
 
 def test_an_endpoint_of_azure_is_refused_before_any_request(fails):
     endpoint = "https://account.blob.core.windows.net"
-    fails("doesn't speak S3.*Azure Blob Storage", lambda: read_settings(print), AWS_ENDPOINT_URL=endpoint)
+    fails("doesn't speak S3.*Azure Blob Storage", read_settings, AWS_ENDPOINT_URL=endpoint)

@@ -1,4 +1,4 @@
-"""AWS_PROFILE selects the identity, unless there are explicit keys. The machine's role never replaces it silently."""
+"""AWS_PROFILE selects the identity, unless there are explicit keys. The machine's role never replaces it."""
 
 import hashlib
 import json
@@ -37,7 +37,8 @@ def signers(serve, tmp_path, monkeypatch):
         "AWS_SHARED_CREDENTIALS_FILE": tmp_path / "credentials",
         "AWS_PROFILE": "offsite",
         "AWS_ENDPOINT_URL": serve(store),
-        "AWS_METADATA_ENDPOINT": serve(machine_role),
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT": serve(machine_role),
+        "AWS_EC2_METADATA_DISABLED": "false",
     }.items():
         monkeypatch.setenv(name, str(value))
     return seen
@@ -68,19 +69,20 @@ def test_the_default_profile_does_not_replace_the_role(signers, tmp_path, monkey
     assert (notes_of_listing(), signers) == ([], {("ASIAMACHINE", "us-east-1")})
 
 
-@pytest.mark.parametrize(
-    "reason", ["there is no such profile", "that profile has none", "it needs the package botocore"]
-)
-def test_the_role_replaces_a_profile_only_with_a_warning(signers, configure, monkeypatch, reason):
-    if "has none" in reason:
-        configure("output = json")
-    if "botocore" in reason:
-        monkeypatch.setitem(sys.modules, "botocore", None)
-    (note,) = notes_of_listing()
-    assert re.fullmatch(
-        f"AWS_PROFILE=offsite .* because {reason}.*; asking the instance metadata service instead", note
-    )
-    assert signers == {("ASIAMACHINE", "us-east-1")}
+@pytest.mark.parametrize("variable", ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"])
+def test_nothing_replaces_a_profile(signers, configure, tmp_path, monkeypatch, variable):
+    (tmp_path / "credentials").write_text(f"[default]\n{KEYS}")
+    configure("output = json")
+    monkeypatch.delenv("AWS_PROFILE")
+    for name, pattern in (("ofsite", "not be found: correct"), ("offsite", "has no credentials"), ("", "is empty")):
+        monkeypatch.setenv(variable, name)
+        with pytest.raises(BackupError, match=f"{variable}.* {pattern}"):
+            notes_of_listing()
+    monkeypatch.setenv(variable, "default")
+    assert (notes_of_listing(), signers) == ([], {("AKIAPROFILE", "us-east-1")})
+    monkeypatch.setitem(sys.modules, "botocore", None)
+    with pytest.raises(BackupError, match="needs the package botocore"):
+        notes_of_listing()
 
 
 @pytest.mark.parametrize("lines", ["endpoint_url = {}", "services = own\n[services own]\ns3 =\n  endpoint_url = {}"])
@@ -90,7 +92,7 @@ def test_the_environment_overrides_the_endpoint_and_region_of_a_profile(signers,
     monkeypatch.setenv("AWS_REGION", "eu-north-1")
     assert (notes_of_listing(), signers) == ([], {("AKIAPROFILE", "eu-north-1")})
     monkeypatch.delenv("AWS_ENDPOINT_URL")
-    assert read_settings(print).config == {"aws_endpoint_url_s3": endpoint}  # before any request
+    assert read_settings().config == {"aws_endpoint_url_s3": endpoint}  # before any request
     with pytest.raises(BackupError, match=f"at {endpoint}: the store replied 400 OfTheProfile"):
         notes_of_listing()
 
@@ -158,5 +160,7 @@ def test_a_broken_profile_fails_without_using_the_role(signers, configure, serve
 def test_the_keys_of_a_profile_are_not_quoted(configure, serve, monkeypatch):
     configure(KEYS)
     monkeypatch.setenv("AWS_ENDPOINT_URL", serve(error(403, "InvalidAccessKeyId", "AKIAPROFILE profile/secret")))
-    with pytest.raises(BackupError, match=r"key from the profile offsite \(403 InvalidAccessKeyId … …\)"):
+    with pytest.raises(
+        BackupError, match=r"key from the profile offsite \(AWS_PROFILE\) \(403 InvalidAccessKeyId … …\)"
+    ):
         notes_of_listing()

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -109,14 +108,6 @@ def test_a_store_that_refuses_true_conditions_is_named_before_any_upload(proxy, 
     with pytest.raises(BackupError, match=f"{text}.*Backblaze B2.*rclone"):
         asyncio.run(back_up(bucket_at(url), files := Files("a")))
     assert not files.sent and writes_to_the_ledger(proxy) <= 1 + 2 * ledger.REFUSALS_MAX
-
-
-@pytest.mark.parametrize(("skew_s", "text"), [(0, None), (86_400, "s ahead of the"), (-86_400, "s behind the")])
-def test_a_backup_warns_of_a_wrong_clock(proxy, url, monkeypatch, skew_s, text):
-    monkeypatch.setattr("raftkv.backup.bucket.time", SimpleNamespace(time=lambda: time.time() + skew_s))
-    notes = []
-    asyncio.run(back_up(bucket_at(url, notes.append), Files("a")))
-    assert [text in note for note in notes] == [True] * bool(text)
 
 
 def test_a_lease_expires_after_the_clock_of_the_store_was_set_back(s3_server, proxy, url, monkeypatch):

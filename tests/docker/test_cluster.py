@@ -42,9 +42,8 @@ def test_the_image_has_the_manual() -> None:
 
 def test_the_image_has_the_s3_extra() -> None:
     program = "from raftkv.backup.s3 import Objects; print(Objects('backups', 'kv', print).url)"  # it sends no request
-    settings = [
-        word for name in ("ENDPOINT_URL", "METADATA_ENDPOINT") for word in ("-e", f"AWS_{name}=http://127.0.0.1:9")
-    ]
+    variables = ("AWS_ENDPOINT_URL=http://127.0.0.1:9", "AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b")
+    settings = [word for variable in variables for word in ("-e", variable)]
     assert stack.out("docker", "exec", *settings, "kv", "python", "-c", program) == "s3://backups/kv\n"
 
 
