@@ -84,10 +84,10 @@ class Contents:
             if shard in self.shards and (shards is None or shard in shards):
                 yield from (each for each in islice(self._pairs_of(shard, key, key), 1) if each[1].key == key)
 
-    def requeued(self, prefix: bytes = b"", shards: Collection[int] | None = None) -> list[Requeued]:
+    def requeued(self, shards: Collection[int] | None = None) -> list[Requeued]:
         """Return what `pairs` does with the elements of unacknowledged blocking pops."""
         selected = [number for number in self.shards if shards is None or number in shards]
-        return [each for number in selected for each in self._at_rest(number).requeued if each.key.startswith(prefix)]
+        return [each for number in selected for each in self._at_rest(number).requeued]
 
     def prepared(self) -> Iterator[tuple[int, bytes, Prepared]]:
         """Yield (shard, txid, vote) for each transaction that a shard has prepared."""

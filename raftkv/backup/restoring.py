@@ -52,7 +52,11 @@ PAIR_BYTES = 200
 OPEN_POLL_S = 0.05
 NOT_EMPTY = (
     "the cluster is not empty, and nothing was changed: restore into a new cluster, or restore selected keys into "
-    "this one with --only PREFIX"
+    "this one with --only PREFIX or --all"
+)
+HAS_OLD_VALUES = (
+    "the cluster has retained old values, which a full restore would delete, and nothing was changed: revert the "
+    "deletion with `raftkv-kv Undo`, restore with --all, or remove each rule with `raftkv-ctl Retain PREFIX --off`"
 )
 
 
@@ -308,6 +312,8 @@ async def check_target(client: BackupClient, kv: RaftKV) -> None:
         first = kv._scanner(KeyRange(b""), keys_only=True).batches(1)  # `scan` skips collections
         if [pair async for batch in first for pair in batch]:
             raise BackupError(NOT_EMPTY)
+        if any(rule.size_bytes for rule in await kv.retention()):
+            raise BackupError(HAS_OLD_VALUES)
 
 
 async def check_begin(client: BackupClient, backup_id: bytes) -> bool:

@@ -27,8 +27,8 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.records import Pair
 from raftkv.protocol.runtime.wall_clock import wall_clock
 from tests.acceptance.kv_rig import Rig
+from tests.backup.simulated import Meddling, interrupt
 from tests.backup.sources import READ_ALL, Source, filling
-from tests.backup.test_rebuilding import Meddling, interrupt
 from tests.virtual import run_virtual
 
 AGE_S = 1_000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -21,38 +20,16 @@ from raftkv.client.kv import RaftKV
 from raftkv.machines.collections import operations as op
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from tests.acceptance.kv_rig import Rig
+from tests.backup.simulated import Meddling, interrupt, simulate
 from tests.backup.sources import READ_ALL, Source, filling
 from tests.wire import PUT
 
 KEY = b"copy"
-Scenario = Callable[[RaftKV], Awaitable[None]]
-
-
-class Meddling(Throttle):
-    """Calls `action` before the third transaction."""
-
-    def __init__(self, action: Callable[[], Awaitable[Any]]) -> None:
-        super().__init__()
-        self._action, self._steps = action, 0
-
-    async def wait(self, size_bytes: int) -> None:
-        self._steps += 1
-        if self._steps == 3:
-            await self._action()
 
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rebuilding, "STEP_BYTES", 1_500)
-
-
-def simulate(scenario: Scenario) -> None:
-    with Rig(1, 0, groups=2) as rig:
-        clerk = rig.clerk()
-        task = clerk.spawn(scenario(clerk.kv))
-        rig.finish_all([task], 60)
-        assert task.error is None
 
 
 def backed_up(kind: int, *operations: op.Operation) -> tuple[SavedCollection, list[Any]]:
@@ -82,10 +59,6 @@ async def restore(
 
 async def elements(kv: RaftKV, kind: int = op.LIST) -> list[Any]:
     return (await Collections(kv).query(KEY, READ_ALL[kind]))[1]
-
-
-async def interrupt() -> None:
-    raise InterruptedError
 
 
 @pytest.mark.long

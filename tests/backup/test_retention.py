@@ -6,7 +6,7 @@ from raftkv.backup.retention import reinstate_rules
 from raftkv.client.kv import RaftKV
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Retain
-from tests.backup.test_rebuilding import simulate
+from tests.backup.simulated import simulate
 
 
 @pytest.mark.long

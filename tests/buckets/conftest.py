@@ -1,4 +1,5 @@
 import os
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -59,3 +60,25 @@ def no_timers(monkeypatch):
     monkeypatch.setattr(ledger, "RENEW_S", 1e6)
     monkeypatch.setattr(s3, "SILENCE_S", HANG_S)
     monkeypatch.setattr(s3, "BACKOFF_S", 0.001)
+
+
+@pytest.fixture
+def signers(serve, tmp_path, monkeypatch):
+    """The keys and regions that have signed requests to the store. The machine has a role."""
+    seen = set()
+
+    def store(request):
+        seen.add(re.search(r"Credential=(\w+)/\d+/([\w-]+)", request.headers["authorization"]).groups())
+        return mocks.empty_store(request)
+
+    for name, value in {
+        "HOME": tmp_path,
+        "AWS_CONFIG_FILE": tmp_path / "config",
+        "AWS_SHARED_CREDENTIALS_FILE": tmp_path / "credentials",
+        "AWS_PROFILE": "offsite",
+        "AWS_ENDPOINT_URL": serve(store),
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT": serve(mocks.machine_role),
+        "AWS_EC2_METADATA_DISABLED": "false",
+    }.items():
+        monkeypatch.setenv(name, str(value))
+    return seen

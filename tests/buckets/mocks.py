@@ -18,6 +18,7 @@ from tests.buckets.server import Server
 PAGE = b"<!DOCTYPE html>\n<html><head><title>Console</title></head><body><div>Sign in</div></body></html>"
 
 
+PROFILE_KEYS = "aws_access_key_id = AKIAPROFILE\naws_secret_access_key = profile/secret\n"
 ROLE = {"AccessKeyId": "ASIAMACHINE", "SecretAccessKey": "machine/secret", "Expiration": "2099-01-01T00:00:00Z"}
 
 

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import os
-import re
 import subprocess
 import sys
 
@@ -11,37 +10,16 @@ import pytest
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.settings import read_settings
-from tests.buckets.mocks import empty_store, machine_role, notes_of_listing
+from tests.buckets.mocks import PROFILE_KEYS, notes_of_listing
 from tests.buckets.proxy import Reply, error
 from tests.cli.clusters import BIN, run
 from tests.system.backup_commands import interrupt
 from tests.waiting import wait_until
 
-KEYS = "aws_access_key_id = AKIAPROFILE\naws_secret_access_key = profile/secret\n"
-ROLE = f"role_arn = arn:aws:iam::123456789012:role/backup\nsource_profile = base\n[profile base]\n{KEYS}"
+ROLE = f"role_arn = arn:aws:iam::123456789012:role/backup\nsource_profile = base\n[profile base]\n{PROFILE_KEYS}"
 SSO = "sso_start_url = https://127.0.0.1:9\nsso_region = us-east-1\nsso_account_id = 123456789012\nsso_role_name = r\n"
 
-
-@pytest.fixture(autouse=True)
-def signers(serve, tmp_path, monkeypatch):
-    """The keys and regions that have signed requests to the store. The machine has a role."""
-    seen = set()
-
-    def store(request):
-        seen.add(re.search(r"Credential=(\w+)/\d+/([\w-]+)", request.headers["authorization"]).groups())
-        return empty_store(request)
-
-    for name, value in {
-        "HOME": tmp_path,
-        "AWS_CONFIG_FILE": tmp_path / "config",
-        "AWS_SHARED_CREDENTIALS_FILE": tmp_path / "credentials",
-        "AWS_PROFILE": "offsite",
-        "AWS_ENDPOINT_URL": serve(store),
-        "AWS_EC2_METADATA_SERVICE_ENDPOINT": serve(machine_role),
-        "AWS_EC2_METADATA_DISABLED": "false",
-    }.items():
-        monkeypatch.setenv(name, str(value))
-    return seen
+pytestmark = pytest.mark.usefixtures("signers")
 
 
 @pytest.fixture
@@ -50,28 +28,28 @@ def configure(tmp_path):
 
 
 def test_the_command_signs_with_the_credentials_file(signers, configure, tmp_path):
-    (tmp_path / "credentials").write_text(f"[offsite]\n{KEYS}")
+    (tmp_path / "credentials").write_text(f"[offsite]\n{PROFILE_KEYS}")
     configure("region = eu-west-1")
     ran = run("raftkv-ctl", "backups", "s3://backups/kv")
     assert (ran.code, ran.err.count("\n"), signers) == (0, 1, {("AKIAPROFILE", "eu-west-1")})
 
 
 def test_explicit_keys_come_first(signers, configure, monkeypatch):
-    configure(f"{KEYS}region = eu-west-1")
+    configure(f"{PROFILE_KEYS}region = eu-west-1")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAEXPLICIT")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "explicit/secret")
     assert (notes_of_listing(), signers) == ([], {("AKIAEXPLICIT", "us-east-1")})
 
 
 def test_the_default_profile_does_not_replace_the_role(signers, tmp_path, monkeypatch):
-    (tmp_path / "credentials").write_text(f"[default]\n{KEYS}")
+    (tmp_path / "credentials").write_text(f"[default]\n{PROFILE_KEYS}")
     monkeypatch.delenv("AWS_PROFILE")
     assert (notes_of_listing(), signers) == ([], {("ASIAMACHINE", "us-east-1")})
 
 
 @pytest.mark.parametrize("variable", ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"])
 def test_nothing_replaces_a_profile(signers, configure, tmp_path, monkeypatch, variable):
-    (tmp_path / "credentials").write_text(f"[default]\n{KEYS}")
+    (tmp_path / "credentials").write_text(f"[default]\n{PROFILE_KEYS}")
     configure("output = json")
     monkeypatch.delenv("AWS_PROFILE")
     for name, pattern in (("ofsite", "not be found: correct"), ("offsite", "has no credentials"), ("", "is empty")):
@@ -88,7 +66,7 @@ def test_nothing_replaces_a_profile(signers, configure, tmp_path, monkeypatch, v
 @pytest.mark.parametrize("lines", ["endpoint_url = {}", "services = own\n[services own]\ns3 =\n  endpoint_url = {}"])
 def test_the_environment_overrides_the_endpoint_and_region_of_a_profile(signers, configure, serve, monkeypatch, lines):
     endpoint = serve(error(400, "OfTheProfile"))
-    configure(f"{KEYS}region = eu-west-1\n{lines.format(endpoint)}")
+    configure(f"{PROFILE_KEYS}region = eu-west-1\n{lines.format(endpoint)}")
     monkeypatch.setenv("AWS_REGION", "eu-north-1")
     assert (notes_of_listing(), signers) == ([], {("AKIAPROFILE", "eu-north-1")})
     monkeypatch.delenv("AWS_ENDPOINT_URL")
@@ -142,8 +120,8 @@ def test_a_login_with_sso_is_used(signers, configure, serve, tmp_path, monkeypat
         ("aws_access_key_id = AKIAPROFILE", "missing: aws_secret_access_key"),
         ("credential_process = false", "custom-process"),
         ("credential_process = /nonexistent/program", "No such file"),
-        (f"{KEYS}  profile/secret", "must be ASCII text without spaces"),
-        (f"{KEYS}endpoint_url = 127.0.0.1:9", "endpoint_url must be a URL"),
+        (f"{PROFILE_KEYS}  profile/secret", "must be ASCII text without spaces"),
+        (f"{PROFILE_KEYS}endpoint_url = 127.0.0.1:9", "endpoint_url must be a URL"),
         ("profile/secret", "Unable to parse config file"),
     ],
     ids=range(7),
@@ -158,7 +136,7 @@ def test_a_broken_profile_fails_without_using_the_role(signers, configure, serve
 
 
 def test_the_keys_of_a_profile_are_not_quoted(configure, serve, monkeypatch):
-    configure(KEYS)
+    configure(PROFILE_KEYS)
     monkeypatch.setenv("AWS_ENDPOINT_URL", serve(error(403, "InvalidAccessKeyId", "AKIAPROFILE profile/secret")))
     with pytest.raises(
         BackupError, match=r"key from the profile offsite \(AWS_PROFILE\) \(403 InvalidAccessKeyId … …\)"

@@ -7,9 +7,8 @@ import re
 import pytest
 
 from raftkv.backup.errors import BackupError
-from tests.buckets.mocks import PAGE, ROLE, empty_store, machine_role, notes_of_listing, self_signed
+from tests.buckets.mocks import PAGE, PROFILE_KEYS, ROLE, empty_store, machine_role, notes_of_listing, self_signed
 from tests.buckets.proxy import Reply, error
-from tests.buckets.test_profiles import KEYS, signers  # noqa: F401
 
 TOKEN = "eyJ" + "secret." * 30
 ARN = "arn:aws:iam::123456789012:role/backup"
@@ -19,11 +18,11 @@ ASSUMED = b"""<Response><AssumeRoleWithWebIdentityResult><Credentials><AccessKey
 
 
 @pytest.fixture
-def listing(signers, tmp_path, monkeypatch):  # noqa: F811
+def listing(signers, tmp_path, monkeypatch):
     """List with these variables. Return the key that has signed, or the error. The machine has a default profile."""
     monkeypatch.delenv("AWS_PROFILE")
     monkeypatch.setattr("botocore.utils.ContainerMetadataFetcher.SLEEP_TIME", 0)
-    (tmp_path / "credentials").write_text(f"[default]\n{KEYS}")
+    (tmp_path / "credentials").write_text(f"[default]\n{PROFILE_KEYS}")
     (tmp_path / "token").write_text(TOKEN)
 
     def listing(**variables):
@@ -84,7 +83,7 @@ def test_a_web_identity(listing, serve, tmp_path):
 
 
 def test_the_key_files_of_older_tools(listing, tmp_path):
-    (tmp_path / "boto").write_text(f"[Credentials]\n{KEYS}")
+    (tmp_path / "boto").write_text(f"[Credentials]\n{PROFILE_KEYS}")
     (tmp_path / "ec2").write_text("AWSAccessKeyId=AKIAFILE\nAWSSecretKey=file/secret\n")
     assert listing(BOTO_CONFIG=tmp_path / "boto") == "AKIAPROFILE"
     assert listing(AWS_CREDENTIAL_FILE=tmp_path / "ec2") == "AKIAFILE"

@@ -53,6 +53,28 @@ def test_only_the_named_keys_are_restored(restore, redis):
     assert restore("--key db/host --check").out.startswith("OK 1 key (")
 
 
+def test_prefixes_are_repeated_stripped_or_left_out(restore, redis):
+    assert restore("--only db/host_ --only db/l --only db/h --overwrite").out.startswith("OK 3 keys as of")
+    assert restore("--only db/ --strip-prefix").out.startswith("OK 5 keys as of")
+    assert restore("--all --into old/").out.startswith("OK 5 keys as of")
+    assert redis.ask("MGET", "db/host", "host", "old/db/host") == [b"old"] * 3
+
+
+def test_db_confines_a_restore_to_one_database(ctl, redis, tmp_path):
+    def in_database(number, *request):
+        redis.ask("SELECT", str(number))
+        return redis.ask(*request)
+
+    for number in (2, 0):
+        in_database(number, "MSET", "a/1", str(number), "b/1", str(number))
+    assert ctl(f"backup {tmp_path}").code == 0
+    redis.ask("FLUSHALL")
+    for options in ("--only a/", "--only a/ --strip-prefix", "--key b/1 --into c", "--all --into old/"):
+        assert ctl(f"restore {tmp_path} --db 2 {options}").code == 0
+    assert sorted(in_database(2, "KEYS", "*")) == [b"1", b"a/1", b"c", b"old/a/1", b"old/b/1"]
+    assert in_database(0, "DBSIZE") == 0
+
+
 @pytest.mark.parametrize(
     ("options", "code", "complaint"),
     [
@@ -62,7 +84,16 @@ def test_only_the_named_keys_are_restored(restore, redis):
         ("--dry-run", 1, "the cluster is not empty"),
         ("--key db/host --only db/", 2, "either --only PREFIX or --key KEY"),
         ("--key db/host --key db/port --into x", 2, "--into renames one --key"),
-        ("--key db/host --into ''", 2, "--into renames one --key"),
+        ("--key db/host --into ''", 2, "write --strip-prefix"),
+        ("--only db/ --into ''", 2, "write --strip-prefix"),
+        ("--only db/ --only '' --overwrite", 2, "write --all"),
+        ("--only db/ --only nope --overwrite", 4, "begins with nope"),
+        ("--only db/h --only db/p --into x", 2, "--into renames one"),
+        ("--all --only db/", 2, "or --all"),
+        ("--all --strip-prefix", 2, "exactly one --only"),
+        ("--db 2", 2, "--db need --only"),
+        ("--all --db 0", 2, "also covers other databases"),
+        (r"--only '\xffredis-db2:'", 2, "--db"),
         ("--key db/host --users", 2, "--users is for a full restore"),
         ("--check --dry-run", 2, "either --check"),
         ("--cancel --dry-run", 2, "--cancel can't be combined"),
@@ -96,5 +127,5 @@ def test_a_dry_run_of_a_whole_older_backup_leaves_the_cluster_open(ctl, redis, t
     redis.ask("FLUSHALL")
     (tmp_path / "old.tar").write_bytes(gzip.decompress(KEPT.read_bytes()))
     *changes, totals = map(json.loads, ctl(f"restore {tmp_path}/old.tar --dry-run -o json").out.splitlines())
-    assert len(changes) == totals["keys"] == 5_001 and redis.ask("DBSIZE") == 0
+    assert len(changes) == totals["keys"] == 5_000 and totals["expired"] == 1 and redis.ask("DBSIZE") == 0
     assert ctl(f"restore {tmp_path}/old.tar --key '{changes[0]['key']}'").out.startswith("OK 1 key as of")

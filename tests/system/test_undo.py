@@ -52,6 +52,8 @@ def test_imports_and_restores_are_undone_after_a_migration_and_a_crash(cluster, 
         assert kv.undo_prefix("a/", since=began).restored == len(TREE) and stored(kv) == TREE
 
         kv.delete_prefix("a/")
+        assert "has retained old values" in cluster.ctl("restore", backup).err
+        kv.retain("a/", None)
         assert cluster.ctl("restore", backup).code == 0
         with pytest.raises(raftkv.NotRetained, match="not retained that far back"):
             kv.undo_prefix("a/", since=began)

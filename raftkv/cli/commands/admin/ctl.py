@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
-from raftkv.cli.commands.admin.retain import known_rules, note_lost_rules
+from raftkv.cli.commands.admin.retain import known_rules
 from raftkv.cli.commands.admin.shards.table import BY, DURATION
 from raftkv.cli.confirmation import can_ask
 from raftkv.cli.exit_codes import LocalFailure, UsageError
@@ -83,7 +83,7 @@ async def leave(session: Session, call: Call) -> Result:
             raise UsageError(
                 "Leave: use --lost for lost groups while other groups remain, or --force for the last group, not both"
             )
-        from raftkv.cli.commands.admin.losses import declare_lost
+        from raftkv.cli.commands.admin.losses import complete_rules, declare_lost
 
         policy = await policy_of(session, call.options)
         config, shards = await declare_lost(session, call)
@@ -91,10 +91,7 @@ async def leave(session: Session, call: Call) -> Result:
         if shards is None:
             return Done({"config": config})
         result = await _finish(session, call, config, also=shards)
-        rules = await known_rules(session, call) if shards else []
-        if rules is None:
-            note(f"{session.settings.program}: recreated shards have no retention rules; check with Retain")
-        note_lost_rules(session, [rule for rule in rules or () if rule.missing])
+        await complete_rules(session, call)
         return result
     gids, force = parse_gids(call.words), bool(call.options.get("force"))
     from raftkv.protocol.errors import NoSuchGroup

@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.arguments import parse_gids
 from raftkv.cli.commands.admin.endangered_transactions import find_endangered, warning_lines
-from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.commands.admin.lost_rules import set_rules_again
+from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Nothing, Result, count
+from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
@@ -50,6 +52,16 @@ async def declare_lost(session: Session, call: Call) -> tuple[int, list[int] | N
     if forecast.role == "coordinator":
         return config_num, None
     return config_num, [*forecast.shards, *(shard for shard, _ in forecast.kept)]
+
+
+async def complete_rules(session: Session, call: Call) -> None:
+    """Give the recreated shards the retention rules of the others, even those of an earlier, interrupted command."""
+    try:
+        if any(rule.missing or not rule.is_uniform for rule in await session.kv(call.options).retention()):
+            await set_rules_again(session, call, {})
+    except RaftKVError as error:
+        problem = f"the loss is declared, but recreated shards may lack the retention rules: {describe(error)}"
+        raise LocalFailure(f"{call}: {problem}; run the command again", exit_code_of(error)) from None
 
 
 async def _forecast(session: Session, call: Call) -> Forecast:

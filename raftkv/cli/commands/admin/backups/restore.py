@@ -7,13 +7,12 @@ import stat
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import filterfalse
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.backup.at_rest import Saved
 from raftkv.backup.clocks import Clock, Ttls, floor_of, read_clock
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory, read_manifest
@@ -46,9 +45,10 @@ from raftkv.cli.commands.admin.backups.files import (
     path_argument,
     stream_descriptor,
 )
+from raftkv.cli.commands.admin.backups.selection import SELECTORS, Selection, check_found, check_options, keys_text
 from raftkv.cli.commands.admin.lost_rules import rules_advice, set_rules_again
 from raftkv.cli.commands.progress import byte_progress, progress
-from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Emit, Feed, Result, count, size_text
@@ -61,8 +61,6 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 BAR_STEPS = 1_000
-KEYS_SHOWN = 20
-SELECTORS = {"only", "key", "shards"}
 SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the command again"
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
@@ -87,7 +85,7 @@ class _Source(NamedTuple):
 
 
 async def restore(session: Session, call: Call) -> Result:
-    _check_options(call)
+    check_options(call)
     if "dry_run" not in call.options:
         return await _restore(session, call, None)
 
@@ -125,26 +123,6 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
             if emit:
                 return await _preview_all(session, call, source, emit)
             return await _restore_all(session, call, source, advise)
-
-
-def _check_options(call: Call) -> None:
-    given = {option.key for option in call.command.options} & call.options.keys()
-    if "cancel" in given and len(given) > 1:
-        raise UsageError("Restore: --cancel can't be combined with other options")
-    if "cancel" not in given and not call.words:
-        raise UsageError("Restore: specify the backup: its directory or s3:// URL, or - for standard input")
-    if "only_users" in given and given - {"only_users", "at", "dry_run"}:
-        raise UsageError("Restore: --only-users can't be combined with other options, except --at and --dry-run")
-    if "users" in given and given & {"check", *SELECTORS}:
-        raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
-    if given >= {"check", "dry_run"}:
-        raise UsageError("Restore: use either --check, which verifies the backup, or --dry-run, which lists changes")
-    if given >= {"only", "key"}:
-        raise UsageError("Restore: use either --only PREFIX or --key KEY; --key may be repeated")
-    if not given & {"only", "key"} and ("into" in given or ("overwrite" in given and "shards" not in given)):
-        raise UsageError('Restore: --into and --overwrite need --only PREFIX or --key KEY; --only "" selects all keys')
-    if given >= {"key", "into"} and (len(set(call.options["key"])) > 1 or not call.options["into"]):
-        raise UsageError("Restore: --into renames one --key, so specify one key, and a new name that is not empty")
 
 
 def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
@@ -221,22 +199,10 @@ def _scratch(cleanup: AsyncExitStack, manifest: Manifest, purpose: str) -> Direc
     return directory
 
 
-def _selected(call: Call, contents: Contents) -> Iterator[tuple[int, Saved]]:
-    """Return the pairs that the options select. Raise LocalFailure if the backup lacks a key that they name."""
-    shards = call.options.get("shards")
-    if "key" not in call.options:
-        pairs = contents.sorted_pairs if "dry_run" in call.options else contents.pairs
-        return pairs(call.options.get("only", b""), shards=shards)
-    found = list(contents.named(call.options["key"], shards))
-    if missing := set(call.options["key"]) - {pair.key for _, pair in found}:
-        where = f"the backup of {contents.manifest.made}{'' if shards is None else ', in these shards,'}"
-        raise LocalFailure(f"{call}: {where} has no key {_keys_text(missing)}; nothing was changed", ExitCode.NOT_FOUND)
-    return iter(found)
-
-
 async def _check(contents: Contents, call: Call) -> Result:
     manifest = contents.manifest
-    keys, expiring, size_bytes = await count_contents(contents, _selected(call, contents))
+    check_found(call, contents)
+    keys, expiring, size_bytes = await count_contents(contents, Selection.of(call).pairs(contents))
     summary = (
         f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
         f"of cluster {manifest.cluster_id}"
@@ -330,8 +296,7 @@ async def _fill(session: Session, call: Call, restoring: Restoring, contents: Co
 
 
 def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
-    requeued = contents.requeued(call.options.get("only", b""), call.options.get("shards"))
-    requeued = [each for each in requeued if each.key in call.options.get("key", [each.key])]
+    requeued = Selection.of(call).requeued(contents)
     for is_dropped, fate in (
         (False, "put back, so that jobs may run twice"),
         (True, "left out, because the key has another type"),
@@ -339,13 +304,8 @@ def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
         if keys := [each.key for each in requeued if each.is_dropped == is_dropped]:
             note(
                 f"{session.settings.program}: {call}: {count(len(keys), 'element')} of unacknowledged blocking pops "
-                f"{fate}: {_keys_text(set(keys))}"
+                f"{fate}: {keys_text(set(keys))}"
             )
-
-
-def _keys_text(keys: set[bytes]) -> str:
-    more = f" and {len(keys) - KEYS_SHOWN} more" if len(keys) > KEYS_SHOWN else ""
-    return " ".join(map(show_word, sorted(keys)[:KEYS_SHOWN])) + more
 
 
 async def _check_may_add_users(session: Session, call: Call) -> None:
@@ -375,20 +335,15 @@ async def _restore_users(session: Session, call: Call, contents: Contents) -> tu
 async def _restore_selected(
     session: Session, call: Call, contents: Contents, advise: Advise, emit: Emit | None
 ) -> Result:
-    only: bytes = call.options["key"][0] if "key" in call.options else call.options.get("only", b"")
-    shards: frozenset[int] | None = call.options.get("shards")
+    selection = Selection.of(call)
     async with session.own_backup_client(call.options) as client:
         check_floor(standing := await client.standing())
         ttls = _ttls(call, contents.manifest, await read_clock(client))
-    if shards is not None:
-        await _ask_outcomes(session, call, contents, shards, standing.map_time_ms)
+    if selection.shards is not None:
+        await _ask_outcomes(session, call, contents, selection.shards, standing.map_time_ms)
+    check_found(call, contents)
     _note_requeued(session, call, contents)
-    if "only" in call.options and next(contents.pairs(only, shards=shards), None) is None:
-        made = contents.manifest.made
-        raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
-    pairs = (pair for _, pair in _selected(call, contents))
-    if "into" in call.options:
-        pairs = (pair._replace(key=call.options["into"] + pair.key[len(only) :]) for pair in pairs)
+    pairs = (selection.renamed(pair) for _, pair in selection.pairs(contents, is_sorted=emit is not None))
     kv, overwrite = session.kv(call.options), "overwrite" in call.options
     if emit:
         return await list_changes(session, call, contents, preview(kv, pairs, ttls, overwrite=overwrite), ttls, emit)
@@ -406,13 +361,13 @@ async def _restore_selected(
             await bring_back(kv, pairs, ttls, throttle, done, incomplete, overwrite=overwrite)
         finally:
             if incomplete:
-                advise(f"these collections may be incomplete: {_keys_text(incomplete)}; run the command again")
+                advise(f"these collections may be incomplete: {keys_text(incomplete)}; run the command again")
     made = contents.manifest.made
     if incomplete:
         advise("")
         raise BackupError(
             f"{count(stored[True], 'key')} restored, but these collections are incomplete, because other clients "
-            f"changed them before their restore had finished: {_keys_text(incomplete)}; stop those clients, delete the "
+            f"changed them before their restore had finished: {keys_text(incomplete)}; stop those clients, delete the "
             "collections, and run the command again"
         )
     summary = f"{count(stored[True], 'key')} as of {made}{kept_text(stored[False])}{expired_text(ttls)}"

@@ -153,11 +153,13 @@ RESTORE = Command(
         ),
         Option(
             ("--only",),
-            "restore only keys that begin with PREFIX, using ordinary writes",
+            "restore only keys that begin with PREFIX, using ordinary writes; may be repeated",
             parse_bytes,
             "PREFIX",
             variable=False,
-            if_empty="restores all keys of the backup; the explicit form is --shards with all its shards",
+            if_empty="restore all keys; write --all if that is meant",
+            completes="keys",
+            many=True,
         ),
         Option(
             ("--key",),
@@ -165,8 +167,10 @@ RESTORE = Command(
             parse_bytes,
             "KEY",
             variable=False,
+            completes="keys",
             many=True,
         ),
+        Option(("--all",), "restore all keys into a cluster that is in use, using ordinary writes", variable=False),
         Option(
             ("--shards",),
             "restore only these shards of the backup, using ordinary writes",
@@ -176,13 +180,15 @@ RESTORE = Command(
         ),
         Option(
             ("--into",),
-            "with --only or one --key: replace that prefix or key with PREFIX",
+            "replace the prefix of one --only, or one --key, with PREFIX; with --all, prepend it",
             parse_bytes,
             "PREFIX",
             variable=False,
-            if_empty="removes the prefix from the restored keys; omit it to keep their names",
+            if_empty="remove the prefix from the restored keys; write --strip-prefix if that is meant",
+            completes="keys",
         ),
-        Option(("--overwrite",), "with --only, --key or --shards: overwrite existing keys", variable=False),
+        Option(("--strip-prefix",), "with one --only: remove that prefix from the restored keys", variable=False),
+        Option(("--overwrite",), "with --only, --key, --all or --shards: overwrite existing keys", variable=False),
         Option(
             ("--resume-ttls",),
             "give keys the TTLs that they had in the backup, even if they have expired since",
@@ -193,9 +199,9 @@ RESTORE = Command(
         Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
         _rate("0"),
     ),
-    "Restores into an empty cluster with any number of groups, replicas and shards. With --only, --key or --shards,\n"
-    "restores selected keys into a cluster that is in use, and deletes none. --shards refills a group's shards after\n"
-    "`Leave --lost`.\n"
+    "Restores into an empty cluster with any number of groups, replicas and shards. With --only, --key, --all or\n"
+    "--shards, restores selected keys into a cluster that is in use, and deletes none. --shards refills a group's\n"
+    "shards after `Leave --lost`.\n"
     "BACKUP is a backup directory or s3://BUCKET/PREFIX (its latest backup is used), a backup-NUMBER.json there, a\n"
     "file written by `Backup -`, or - for standard input. Streams and buckets are copied to $TMPDIR first.\n"
     "TIMESTAMP is a time as `Backups`, `date` or a log prints it, or such as '2h ago'. Without a zone, it is local.\n"
