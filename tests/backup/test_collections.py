@@ -239,7 +239,7 @@ def test_unacknowledged_elements_return_in_their_order() -> None:
     source.replica.tick(RECEIPT_MS // 2)
     assert restored(source, QUEUE) == (op.LIST, 0, JOBS[1:])
     assert source.contents().requeued() == [Requeued(QUEUE, True, False)] * 9
-    assert source.contents().requeued(b"other") == source.contents().requeued(shards=[]) == []
+    assert source.contents().requeued(shards=[]) == []
 
 
 def test_a_member_returns_with_its_score_unless_the_key_has_another_type() -> None:

@@ -8,6 +8,7 @@ import json
 
 import pytest
 
+from raftkv.cli.exit_codes import UsageError
 from tests.cli.commands.secured import command
 from tests.system.backup_commands import KEPT
 from tests.system.resp import Resp
@@ -84,16 +85,12 @@ def test_db_confines_a_restore_to_one_database(ctl, redis, tmp_path):
         ("--dry-run", 1, "the cluster is not empty"),
         ("--key db/host --only db/", 2, "either --only PREFIX or --key KEY"),
         ("--key db/host --key db/port --into x", 2, "--into renames one --key"),
-        ("--key db/host --into ''", 2, "write --strip-prefix"),
-        ("--only db/ --into ''", 2, "write --strip-prefix"),
-        ("--only db/ --only '' --overwrite", 2, "write --all"),
         ("--only db/ --only nope --overwrite", 4, "begins with nope"),
         ("--only db/h --only db/p --into x", 2, "--into renames one"),
         ("--all --only db/", 2, "or --all"),
         ("--all --strip-prefix", 2, "exactly one --only"),
         ("--db 2", 2, "--db need --only"),
         ("--all --db 0", 2, "also covers other databases"),
-        (r"--only '\xffredis-db2:'", 2, "--db"),
         ("--key db/host --users", 2, "--users is for a full restore"),
         ("--check --dry-run", 2, "either --check"),
         ("--cancel --dry-run", 2, "--cancel can't be combined"),
@@ -103,6 +100,20 @@ def test_refusal_writes_nothing(restore, redis, options, code, complaint):
     ran = restore(options)
     assert (ran.code, ran.out) == (code, "") and complaint in ran.err
     assert (redis.ask("GET", "db/host"), redis.ask("DBSIZE")) == (b"new", 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "form"),
+    [
+        ("--key db/host --into ''", "--strip-prefix"),
+        ("--only db/ --into ''", "--strip-prefix"),
+        ("--only db/ --only '' --overwrite", "--all"),
+        (r"--only '\xffredis-db2:'", "--db 2"),
+    ],
+)
+def test_a_likely_mistake_names_the_explicit_form(ctl, options, form):
+    with pytest.raises(UsageError, match=f"write {form}"):
+        ctl(f"restore /nonexistent {options}")
 
 
 def test_a_dry_run_lists_what_the_restore_then_does(restore, redis):
