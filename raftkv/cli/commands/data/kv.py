@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import VALUE_FILE, Argument, Call, Command, InTransaction, Option, parse_count
 from raftkv.cli.commands.data.expiry import in_one_transaction
 from raftkv.cli.commands.data.key_hints import hint_if_absent
 from raftkv.cli.commands.data.options import IF_VERSION, KEYS_IN_FLIGHT, SNAPSHOT, check_if_version
-from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import EXISTENCE, VALUE, VALUES, one_line_of
 from raftkv.cli.output.results import Done, Existence, Found, Missing, Result, Values
 from raftkv.cli.words import show_word
@@ -63,12 +64,38 @@ async def _value(reader: RaftKV | Transaction, key: bytes) -> Found | Missing:
 async def _values(session: Session, call: Call) -> AsyncIterator[Found | Missing]:
     from raftkv.client.tasks import gather_ordered
 
+    if _needs_atomic_read(session, call):
+        with _naming_the_option():
+            found = await session.kv(call.options).get_many(call.words)
+        for key in call.words:
+            hint_if_absent(session, key, key in found)
+            yield Found(key, found[key].value, found[key].version) if key in found else Missing(key)
+        return
     async with session.reader(call.options) as kv:
         reader = session.open_transaction(call.options) or kv
         for keys in _batches(call.words):
             for value in await gather_ordered((_value(reader, key) for key in keys), KEYS_IN_FLIGHT):
                 hint_if_absent(session, value.key, isinstance(value, Found))
                 yield value
+
+
+def _needs_atomic_read(session: Session, call: Call) -> bool:
+    """A transaction or a snapshot already makes the reads atomic, and their values need not all be in memory."""
+    return len(call.words) > 1 and not session.in_transaction and not call.options.keys() & {"no_atomic", "snapshot"}
+
+
+@contextmanager
+def _naming_the_option() -> Iterator[None]:
+    from raftkv.client.multi_get import NOT_ATOMIC
+    from raftkv.protocol.errors import Unavailable
+
+    try:
+        yield
+    except Unavailable as error:
+        if NOT_ATOMIC not in (problem := error.details.problem or ""):
+            raise
+        text = problem.replace(NOT_ATOMIC, "pass --no-atomic to read each key separately")
+        raise LocalFailure(text, ExitCode.UNAVAILABLE) from None
 
 
 def _batches(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
@@ -78,6 +105,11 @@ def _batches(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
 async def exists(session: Session, call: Call) -> Result:
     """Return how many of the keys exist."""
     from raftkv.client.tasks import gather_ordered
+
+    if _needs_atomic_read(session, call):
+        with _naming_the_option():
+            found = await session.kv(call.options).existing(call.words)
+        return Existence(sum(hint_if_absent(session, key, key in found) for key in call.words), len(call.words))
 
     async def key_exists(key: bytes) -> bool:
         return hint_if_absent(session, key, await session.look_up(call.options, key) is not None)
@@ -140,6 +172,7 @@ _VALUE_HELP = (
     "In scripts and the shell, an unquoted @FILE reads a file, and an unquoted @@ stands for @. Quoted text is\n"
     "literal. Quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
+_NO_ATOMIC = Option(("--no-atomic",), "read several keys one by one, not atomically", variable=False)
 _KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
 
 COMMANDS = (
@@ -181,6 +214,7 @@ COMMANDS = (
         (
             Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),
             SNAPSHOT,
+            _NO_ATOMIC,
             Option(
                 ("--at-version",),
                 "print the value that KEY had at version N; see Changes",
@@ -191,7 +225,7 @@ COMMANDS = (
         ),
         "For a missing key, prints nothing and exits with code 4. `-o json` also shows the version (0 if the open\n"
         "transaction wrote the value). With several keys, prints one KEY<TAB>VALUE line per existing key, as Scan\n"
-        "does. That is atomic only with --snapshot, or in a transaction. For a collection, use Show.",
+        "does. The keys are read atomically. For a collection, use Show.",
         ("Get greeting", "Get greeting -o json", "Get user:1 user:2", "Get account --for-update"),
         pipelines=True,
         forms=VALUE,
@@ -204,7 +238,8 @@ COMMANDS = (
         "print how many of the KEYs exist",
         exists,
         (_KEYS,),
-        details="Exit code 4 unless all of them exist.",
+        (_NO_ATOMIC,),
+        details="The keys are read atomically. Exit code 4 unless all of them exist.",
         examples=("Exists greeting", "Exists user:1 user:2"),
         pipelines=True,
         forms=EXISTENCE,
