@@ -27,11 +27,11 @@ def test_a_rule_is_set_listed_shortened_and_removed(cluster):
     assert ran.out == "" and "nothing is retained" in ran.err
     assert cluster.ok('retain "a b" 36h') == "OK\n"
     assert re.fullmatch(r'PREFIX +TIME +SIZE +FLOOR\n"a b" +36h +0.0 kB +\S+\.\d{3}Z\n', cluster.ok("retain"))
-    assert "shortened from 36h to 1m" in cluster.ctl('retain "a b" 60').err
+    assert cluster.ok('retain "a b" 60 --yes') == "OK\n"
     (rule,) = json.loads(cluster.ok("retain -o json"))["rules"]
     assert (rule["prefix"], rule["keep_s"], rule["missing"], rule["uniform"]) == ("a b", 60, [], True)
-    assert "no rule for exactly this prefix" in cluster.ctl("retain a --off").err
-    assert json.loads(cluster.ok('retain "a b" --off -o json'))["existed"] and cluster.ok("retain") == ""
+    assert "no rule for exactly this prefix" in cluster.ctl("retain a --off --yes").err
+    assert json.loads(cluster.ok('retain "a b" --off --yes -o json'))["existed"] and cluster.ok("retain") == ""
     for line in ("retain a", "retain --off", "retain a 1h --off", "retain a 0", "retain a 1ms", "retain a 1M"):
         assert cluster.ctl(line).code == 2, line
 
@@ -45,7 +45,7 @@ def test_denials_name_the_permission_of_the_whole_command(cluster):
     assert "\tput\tapp/a\t" in cluster.kv("changes app/", reader).out
     for line in ("undo app/a", "undo other"):
         assert "no write permission" in cluster.kv(line, reader).err
-    assert "no admin permission" in cluster.ctl("retain app/ --off", reader).err
+    assert "no admin permission" in cluster.ctl("retain app/ --off --yes", reader).err
     assert "no read permission" in cluster.ctl("retain", reader).err
 
 
@@ -99,16 +99,25 @@ def test_the_last_group_cannot_leave_with_rules(cluster):
     assert cluster.ctl("leave 1").code == 0
 
 
-def test_shortening_a_rule_on_a_terminal_needs_yes(cluster, monkeypatch):
+def test_shortening_a_rule_needs_yes(cluster):
     cluster.ok("retain a 7d")
-    monkeypatch.setattr("raftkv.cli.commands.admin.retain.can_ask", lambda: True)
     ran = cluster.ctl("retain a 7m")
     assert ran.code == 2 and "pass --yes" in ran.err and " 7d " in cluster.ok("retain")
     assert cluster.ctl("retain a 7m --yes").code == 0 and " 7m " in cluster.ok("retain")
+    assert cluster.ctl("retain a 8d").code == 0 and " 8d " in cluster.ok("retain")
+
+
+def test_db_confines_rules_writes_and_deletions_to_that_database(cluster):
+    cluster.ok("retain --all 1h --db 2")
+    for line in ("put k zero", "put k good --db 2", "put k spoiled --db 2", "undo k --db 2", "put k three --db 3"):
+        assert cluster.kv(line).code == 0, line
+    assert cluster.kv("scan --db 2").out == "\\xffredis-db2:k\tgood\n"
+    assert cluster.kv("delete --all --db 2 --yes").code == 0
+    assert cluster.kv("scan").out == "k\tzero\n\\xffredis-db3:k\tthree\n"
 
 
 def test_a_removal_that_reaches_only_some_groups_has_an_unknown_outcome(cluster):
     cluster.ok("retain a 7d")
     cluster.daemons["g2r0"].kill()
-    ran = cluster.ctl("retain a --off")
+    ran = cluster.ctl("retain a --off --yes")
     assert ran.code == 6 and "only some shards may have the change; run it again" in ran.err

@@ -98,7 +98,7 @@ def test_users_lists_grants_in_each_format(cluster: Simulated) -> None:
     (shown,) = json.loads(cluster.ok("users Иван -o json"))["users"]
     assert shown["grants"][-1] == {"permissions": ["write"], "prefix": "", "db": 3}
     assert cluster.ctl("users nobody").code == 1
-    assert json.loads(cluster.ok('deny Иван write "" --db 3 -o json'))["changed"]
+    assert json.loads(cluster.ok('deny Иван write --db 3 -o json'))["changed"]
 
 
 @pytest.mark.parametrize(
@@ -121,11 +121,14 @@ def test_displayed_names_parse_back_to_the_same_bytes(data: bytes) -> None:
         ("secret app --drop-old --keep-old", "can't be combined"),
         ("allow app raed", "unknown permission 'raed'"),
         ("allow app read, write", "without spaces"),
-        ("allow app read --db 16", "0 to 15"),
         ("allow app read --db 0", "also covers other databases"),
         ('deny app read "\\xff" --db 0', "also covers other databases"),
         ("allow app channel --db 1", "only to read and write"),
         ("deny app", "or --all"),
+        ("allow app read c:*", "not a pattern"),
+        ("allow app read write", "separate permissions by commas"),
+        ("allow app read,backup a:", "can't limit backup"),
+        ("allow app write,admin --db 2", "can't limit admin"),
         ("deny app read --all", "takes no permissions"),
         ("auth yes", "off, trial, on"),
     ],
@@ -141,8 +144,8 @@ def test_surprising_changes_print_a_note(cluster: Simulated) -> None:
     for line, text in {
         "allow app read a:": "",
         "allow app read,script b:": "script is granted cluster-wide",
-        "allow app read c:*": "not a pattern",
-        "allow app read write": "taken as the prefix",
+        "allow app read -- c:*": "",
+        "deny app read c:*": "",
         "allow app channel": "covers everything",
         "deny app write z:": "nothing was changed",
         "secret app --drop-old": "only one credential",
@@ -150,6 +153,13 @@ def test_surprising_changes_print_a_note(cluster: Simulated) -> None:
         ran = cluster.ctl(line)
         assert (ran.code, ran.out, ran.err.count("\n")) == (0, "OK\n", int(bool(text))), ran
         assert text in ran.err
+
+
+def test_deny_that_misses_its_grant_by_a_slip_fails(cluster: Simulated) -> None:
+    cluster.user("app", "write app/")
+    for line in ("deny app write app*", "deny app read write"):
+        ran = cluster.ctl(line)
+        assert ran.code == 1 and "nothing was changed" in ran.err
 
 
 def test_a_secret_works_until_it_is_dropped_or_its_user_is_removed(cluster: Simulated) -> None:

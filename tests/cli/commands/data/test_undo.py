@@ -172,12 +172,11 @@ def test_mistakes_get_advice(cli, line, code, text):
     assert found == code and text in err, err
 
 
-def test_a_protected_cluster_refuses_an_empty_prefix(blocking, tmp_path):
+def test_undoing_all_keys_needs_the_explicit_form(blocking):
     blocking.retain("", 3600, all=True)
     since = now()
     blocking.put("k", "v")
-    (tmp_path / "config.toml").write_text("protected = true")
-    settings = {"RAFTKV_CONFIG": str(tmp_path / "config.toml"), "RAFTKV_TIMEOUT": str(HANG_S)}
+    settings = {"RAFTKV_TIMEOUT": str(HANG_S)}
     undo = ["raftkv-kv", "--controllers", os.environ["RAFTKV_CONTROLLERS"], "undo", "--yes"]
     ran = run(*undo, "--since", since, "--prefix", "", **settings)
     assert ran.code == 2 and "`Undo --all`" in ran.err and blocking.count() == 1

@@ -44,7 +44,7 @@ def suggested(text):
     [
         ("delete --prefix app/", "this can be undone for 1d, except for collections", []),
         ("delete --all", "this can be undone only for the prefixes [app/]", [b"tmp/x"]),
-        ("import a.csv --prefix app/ --prune", "this can be undone for 1d", []),
+        ("import a.csv --prefix app/ --prune --trust-end", "this can be undone for 1d", []),
     ],
 )
 def test_the_suggested_command_undoes_only_the_deletion(stored, blocking, tmp_path, arguments, notice, lost):
@@ -82,7 +82,8 @@ def test_the_shell_suggests_its_own_syntax(stored, raftkv_cluster, tmp_path):
     assert shell.wait_for_end() == 0
 
 
-def test_removing_a_rule_asks_only_on_a_terminal(stored, blocking):
+def test_removing_a_rule_asks_on_a_terminal(stored, blocking):
     shown = typed("raftkv-ctl retain app/ --off", "n")
     assert "the rule for app/ has" in shown and "not confirmed" in shown and blocking.retention()
-    assert typed("raftkv-ctl retain app/ --off < /dev/null") == "OK\n" and not blocking.retention()
+    assert "pass --yes" in typed("raftkv-ctl retain app/ --off < /dev/null") and blocking.retention()
+    assert typed("raftkv-ctl retain app/ --off --yes < /dev/null") == "OK\n" and not blocking.retention()
