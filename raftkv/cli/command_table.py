@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from raftkv.cli.commands.databases import in_database
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import OK, Forms
-from raftkv.cli.slips import refuse_shell_syntax, refuse_slips
+from raftkv.cli.slips import refuse_semicolon, refuse_shell_syntax, refuse_slips
 from raftkv.cli.words import JSON_HINT, SHELL_SYNTAX, Word, begins_json, show_word
 from raftkv.protocol.durations import parse_lifetime
 
@@ -429,6 +429,8 @@ def parse(
         raise _foreign_option(table, command_row, "--version")  # it would print the version, and skip the command
     if on_a_line and command_row is not None and command_row.is_destructive:
         refuse_shell_syntax(command_row, plain[1:])
+    if on_a_line and command_row is not None and program is None and literal_from is None:
+        refuse_semicolon(command_row, words[-1])
     if command_row is not None and program is not None:
         _check_program(command_row, program, on_a_line)
     options: dict[str, Any] = {}

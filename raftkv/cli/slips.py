@@ -36,6 +36,13 @@ def refuse_shell_syntax(command: Command, arguments: Iterable[Word]) -> None:
         raise UsageError(f"{command.name}: {meaning}; if {show_word(data)} is a key, quote it; nothing was changed")
 
 
+def refuse_semicolon(command: Command, last: Word) -> None:
+    """Raise UsageError if a line ends as an SQL statement does. The semicolon would become part of a key or value."""
+    if last.data.endswith(b";") and not last.quoted:
+        advice = f"if it is part of {show_word(last.data)}, quote that"
+        raise UsageError(f"{command.name}: a command takes no final semicolon; {advice}")
+
+
 def refuse_slips(call: Call) -> None:
     """Raise UsageError for an empty value that would widen or redirect a write, and for a misspelled database."""
     for problem in _slips(call):

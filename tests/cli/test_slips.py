@@ -22,6 +22,8 @@ contexts.open = {controllers = "c:3", protected = false}
 SYNTAX = ["x; get", "x ;", "x;get", "x &&", "x&&y", "x &", "x <", "x |grep", "$KEY", "k:$(cat", "`cat", "x \\"]
 SLIPS = [
     *((f"delete {words} final", "is a key, quote it") for words in SYNTAX),
+    ("put k v;", "no final semicolon"),
+    ("delete --yes --prefix a;", "no final semicolon"),
     ('delete --prefix "" --yes', "write `Delete --all`"),
 ]
 

@@ -54,7 +54,9 @@ def in_database(call: Call) -> Call:
         call = replace(call, words=(b"",), quoted=(True,))
     if "prefix" not in options and any(option.key == "prefix" for option in command.options):
         takes_keys = any(argument.completes == "keys" for argument in command.arguments)
-        if not takes_keys or (not call.words and options.keys() & {"all", "from", "to"}):
+        if not takes_keys:
+            options["prefix"] = b""
+        elif not call.words and options.keys() & {"all", "from", "to"}:
             options["prefix"] = b""
             if takes_keys:
                 options.pop("all", None)

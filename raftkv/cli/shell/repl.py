@@ -56,7 +56,7 @@ from raftkv.cli.shell.state import ShellState
 from raftkv.cli.shell.tab import TabKey
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
-from raftkv.cli.words import WordError, show_word, split_words
+from raftkv.cli.words import WordError, split_words
 from raftkv.client.settings import CONTEXT_VARIABLE
 
 if TYPE_CHECKING:
@@ -308,10 +308,7 @@ class Shell:
                 return False
             if not is_own(call.command):
                 self.state.last_line = line
-            completed = await self._run_interruptibly(call, shell_command)
-            if call.words and call.quoted[-1:] != (True,) and call.words[-1].endswith(b";"):
-                note(f"the ; is part of the argument {show_word(call.words[-1])} (commands need no trailing semicolon)")
-            return completed
+            return await self._run_interruptibly(call, shell_command)
         except WordError as error:
             note(str(error))
         except (LeaveShell, OutputClosed):

@@ -113,11 +113,10 @@ def test_delete_refuses_a_comment_and_a_redirection_but_not_a_pipe(tmp_path: Pat
 
 
 @pytest.mark.long
-def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> None:
+def test_final_semicolon_needs_quotes(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 1;") == [
-            "OK",
-            "the ; is part of the argument 1; (commands need no trailing semicolon)",
+            'Put: a command takes no final semicolon; if it is part of "1;", quote that',
         ]
         assert await rig.ask('put k "1;"') == ["OK"]
         assert (await rig.ask("scan > f"))[0] == "> is an ordinary argument here; use `| cat > FILE` to write to a file"
