@@ -157,6 +157,9 @@ class FakeKv:
             progress(deleted)
         return deleted
 
+    async def get_many(self, keys: Iterable[bytes], *, atomic: bool = True) -> dict[bytes, FakeValue]:
+        return {key: found for key in keys if (found := await self.get(key)) is not None}
+
     async def existing(self, keys: Iterable[bytes], *, atomic: bool = True) -> set[bytes]:
         return set(keys) & self.data.keys()
 
