@@ -69,7 +69,7 @@ def test_the_summary_comes_before_the_examples(table: CommandTable) -> None:
 def test_options_of_a_command_are_in_its_own_help_and_stay_whole() -> None:
     assert "--from-line" not in help_text(KV)
     command = KV.by_name["import"]
-    assert all(f"[{option.usage}]" in help_text(KV, command) for option in command.options)
+    assert all(f"[{option.usage}]" in help_text(KV, command) for option in command.typical_options)
 
 
 def test_join_mentions_the_wait_for_the_cluster_version() -> None:

@@ -53,7 +53,7 @@ def test_commands_and_their_errors(tmp_path: Path) -> None:
         assert await rig.ask("frob") == ["unknown command frob; `help` lists the commands"]
         assert await rig.ask("timing") == ["unknown command timing; did you mean \\timing?"]
         assert await rig.ask("get") == [
-            "Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot] [--at-version N]"
+            "Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot] [--no-atomic] [--at-version N]"
         ]
         assert (await rig.ask('put k "\\q"'))[0].startswith("column 8: unknown escape \\q")
         assert await rig.ask("get k --pipeline 3") == [

@@ -97,10 +97,10 @@ run raftkv-kv delete lock
 printf 'a\0b\xff\n' >bytes
 INPUT=bytes run raftkv-kv put bytes -
 run cmp bytes <(raftkv-kv get bytes | head -c -1)
-run raftkv-kv put bytes @bytes
+lines raftkv-kv 'put bytes @bytes'
 run raftkv-kv get bytes -o json
 run raftkv-kv scan b
-run raftkv-kv put at @@home
+lines raftkv-kv 'put at @@home'
 run raftkv-kv get at
 run raftkv-kv put -- -dash -1
 run raftkv-kv scan --limit 2
@@ -129,14 +129,14 @@ printf 'i1\tone\ni2\ttwo\\n\n' >pairs.tsv
 printf '{"key": "i3", "value": {"b64": "/w=="}}\n' >pairs.jsonl
 for form in plain json table; do
     lines raftkv-kv "put f:1 1 -o $form" "append f:1 2 -o $form" "cas f:1 12 3 -o $form" "get f:1 -o $form" \
-        "scan f: -o $form" "import pairs.tsv -o $form" "export i -o $form" "begin -o $form" "lock f:1 -o $form" \
-        "get f:1 --for-update -o $form" "put f:2 4 -o $form" "commit -o $form" "begin -o $form" "abort -o $form" \
+        "scan f: -o $form" "import pairs.tsv --format tsv -o $form" "export i --format tsv -o $form" \
+        "begin -o $form" "lock f:1 -o $form" "get f:1 --for-update -o $form" "put f:2 4 -o $form" "commit -o $form" "begin -o $form" "abort -o $form" \
         "txn status 00000000000000000000000000000001 -o $form" "txn resolve 00000000000000000000000000000001 -o $form" \
         "delete f:1 -o $form" "delete f:2 -o $form" "exit -o $form"
 done
 slowly='--timeout 20 --output json'
 lines raftkv-kv "put f:1 1 $slowly" "append f:1 2 $slowly" "cas f:1 12 3 $slowly" "get f:1 $slowly" "scan f: $slowly" \
-    "import pairs.jsonl $slowly" "export i $slowly" "begin $slowly" "lock f:1 $slowly" "commit $slowly" begin \
+    "import pairs.jsonl $slowly" "export i --format jsonl $slowly" "begin $slowly" "lock f:1 $slowly" "commit $slowly" begin \
     "abort $slowly" "txn status 00000000000000000000000000000001 $slowly" "delete f:1 $slowly" "exit $slowly"
 run raftkv-kv import pairs.jsonl --format jsonl
 run raftkv-kv import pairs.tsv --format tsv --from-line 2
