@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
-from raftkv.cli.commands.pasting import command_line, suggest
+from raftkv.cli.commands.pasting import command_line
 from raftkv.cli.confirmation import can_ask
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import OK, Forms, as_typed, json_bytes, shards_text, table
@@ -56,13 +56,6 @@ async def briefly(session: Session, call: Call, read: Awaitable[T]) -> T | None:
 
 async def known_rules(session: Session, call: Call, prefix: bytes = b"") -> list[Retention] | None:
     return await briefly(session, call, session.kv(call.options).retention(prefix))
-
-
-def note_lost_rules(session: Session, rules: Sequence[Retention] | None) -> None:
-    """Tell the operator that recreated shards lack these rules, if there are any."""
-    if rules:
-        commands = (retain_command(session, rule.prefix, rule.keep_s) for rule in rules)
-        suggest(session, "recreated shards lack the retention rules; once they are served, run:", *commands)
 
 
 async def _own_rule(session: Session, call: Call) -> Retention | None:

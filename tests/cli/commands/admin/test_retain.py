@@ -75,19 +75,25 @@ def test_the_hint_uses_the_clocks_of_the_leaders(cluster, monkeypatch):
     assert cluster.kv(f"{command} --yes").code == 0 and cluster.kv("get a").out == "1\n"
 
 
-def test_recreated_shards_are_reported_until_the_rule_is_set_again(cluster):
+def test_recreated_shards_get_the_rules(cluster):
     cluster.ok("retain app/ 1h")
     assert "retention" not in cluster.ctl("status").out
     cluster.daemons["g2r0"].kill()
     ran = cluster.ctl("leave 2 --lost --yes --timeout 60")
-    assert ran.code == 0 and "recreated shards lack the retention rules" in ran.err
-    fix = "\n  raftkv-ctl retain app/ 1h\n"
-    assert fix in ran.err and "the shards differ in their retention rules" in cluster.ctl("status").out
-    assert cluster.ok("retain").endswith(
-        f"the rule for app/ is missing in shards 2-3; repeat an --off, or else run:{fix}"
-    )
-    cluster.ok("retain app/ 1h")
+    assert ran.code == 0 and "retention rules set again: app/ 1h" in ran.err
     assert "retention" not in cluster.ctl("status").out and "INCOMPLETE" not in cluster.ok("retain")
+
+
+def test_differing_times_are_reported_and_fixed_by_the_longest(cluster):
+    cluster.ok("retain app/ 1h")
+    cluster.daemons["g2r0"].kill()
+    assert cluster.ctl("retain app/ 7d --yes").code == 6
+    cluster.daemons["g2r0"].start()
+    assert "the shards differ in their retention rules" in cluster.ctl("status").out
+    assert cluster.ok("retain").endswith("or else run:\n  raftkv-ctl retain app/ 7d\n")
+    assert cluster.ctl("retain app/ 1h").code == 2
+    cluster.ok("retain app/ 7d")
+    assert "INCOMPLETE" not in cluster.ok("retain")
 
 
 def test_the_last_group_cannot_leave_with_rules(cluster):

@@ -244,11 +244,11 @@ def test_a_script_reads_no_rules_for_its_deletions(cli, stored, monkeypatch):
     assert cli("delete app/a\ndelete --prefix app/ --yes\n") == (0, "OK\nOK\n", "")
 
 
-def test_a_full_restore_says_what_became_of_the_rules(in_process, stored, blocking, tmp_path, capsys):
+def test_a_full_restore_sets_the_rules_again(in_process, stored, blocking, tmp_path, capsys):
     assert programs.main("raftkv-ctl", ["backup", str(tmp_path)]) == 0
     blocking.retain("app/", None)
     blocking.retain("new/", 60)
     blocking.delete_prefix(all=True)
     assert programs.main("raftkv-ctl", ["restore", str(tmp_path)]) == 0 and stored() == APP
-    err = capsys.readouterr().err
-    assert "the journals were emptied" in err and err.endswith("run:\n  raftkv-ctl retain app/ 1h\n")
+    assert "retention rules set again: app/ 1h" in capsys.readouterr().err
+    assert [rule.prefix for rule in blocking.retention()] == [b"app/", b"new/"]
