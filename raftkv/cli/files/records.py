@@ -13,7 +13,6 @@ from raftkv.machines.collections.operations import STREAM
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 EXPIRES = "expires_unix_ms"
-NO_NEWLINE = "no trailing newline: if the file was truncated, this value is incomplete"
 NO_VALUE = "skipped: the value is null"
 AN_ELEMENT = "an element"
 ENTRY_BYTES_MAX = VALUE_BYTES_MAX + 1_024
@@ -80,10 +79,6 @@ class Record(NamedTuple):
         key = f"key {show_word(self.key[self.database_bytes :], 200)}{database and f' (db {database})'}"
         return f"line {self.line}: {key}" if self.line else key
 
-    def withdrawal(self) -> Record:
-        """Return the record that deletes the earlier parts of this collection. None of its lines counts as stored."""
-        return self._replace(value=None, lines_read=0)
-
     def oversize(self) -> str:
         """Return which size limit the record exceeds, or an empty string."""
         if len(self.key) > KEY_BYTES_MAX:
@@ -109,10 +104,6 @@ class Unreadable(Exception):
     def __init__(self, why: str, line: int = 0) -> None:
         super().__init__(why)
         self.line = line
-
-
-class Misread(Unreadable):
-    """A line of a pipe shows that earlier lines, which are already stored, may have been read in the wrong format."""
 
 
 class Unsupported(Unreadable):

@@ -115,9 +115,7 @@ class Remarks:
             self.incomplete += 1
         outcome = "skipped" if self._is_skipping else "the rest of the key is kept"
         self.tell(f"{refused}; {outcome}" if self._on_refusal is OnRefusal.SKIP else str(refused))
-        if not self._is_skipping:
-            return record
-        return record.withdrawal() if record.is_continuation else None
+        return None if self._is_skipping else record
 
     def skipped(self) -> list[str]:
         """Return the numbers of skipped records, by reason, for a summary."""

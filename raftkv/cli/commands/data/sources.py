@@ -186,13 +186,7 @@ def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: by
                 raise Unreadable(f"{record.place} already belongs to a Redis database: omit --db")
             key = record.key[:at] + prefix + record.key[at + len(stripped) :]
             record = record._replace(key=key, size_bytes=len(prefix) + record.size_bytes)
-        try:
-            storable = remarks.storable(record)
-        except Refused:
-            if record.is_continuation:
-                yield record.withdrawal()
-            raise
-        if storable is not None:
+        if (storable := remarks.storable(record)) is not None:
             yield storable
 
 
