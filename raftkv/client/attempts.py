@@ -136,7 +136,8 @@ class Attempts:
         """These locks don't count towards the transaction's limits: the next run may use other keys."""
         if self._can_lock_reads:
             try:
-                await txn._take_locks(self._prefixes)  # first, so that a waiter holds no key in the winner's range
+                prefixes = [prefix for prefix in self._prefixes if prefix.startswith(self._lockable)]
+                await txn._take_locks(prefixes)  # first, so that a waiter holds no key in the winner's range
                 lockable = [key for key in self._keys if key.startswith(self._lockable)]
                 return await txn._take_locks(lockable[:TXN_KEYS_MAX])
             except Denied:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import KeyWrite, Operate, Set, ShardWrite
+from raftkv.machines.commands.keys import CHECK, KeyWrite, Operate, Set, ShardWrite, WriteRun
 from raftkv.machines.commands.maintenance import (
     ApplyConfig,
     ApplyConfigWithLoss,
@@ -243,6 +243,8 @@ class KvMachine(SessionedMachine):
             self.participants.seal_votes(view, self._serving.values())
 
     def _answer(self, view: Overlay, command: Command) -> Result:
+        if type(command) is WriteRun:
+            return self._write_run(view, command)
         write = cast("ShardWrite | Set", command)
         shard = self._serving.get(write.shard)
         if shard is None:
@@ -260,6 +262,27 @@ class KvMachine(SessionedMachine):
         if self.shards.samples.active and isinstance(write, (KeyWrite, Set)):
             self.shards.samples.applied([write.key], [write.key] if result[CODE] in _CONFLICTS else [])
         return result
+
+    def _write_run(self, view: Overlay, run: WriteRun) -> Result:
+        """Return [0, the positions of the steps that have deleted a key], or the refusal of the first step with one."""
+        steps, samples = run.steps, self.shards.samples
+        for step in steps:
+            shard = self._serving.get(step.shard)
+            if shard is None:
+                return self.placement.refusal(step.shard)
+            refusal = self.writes.refuse_step(view, shard, step)
+            if refusal is not None:
+                samples.applied([], [step.key])
+                return refusal
+        deleted: list[int] = []
+        for position, step in enumerate(steps):
+            served = self._serving[step.shard]
+            served.writes += 1
+            if self.writes.execute_step(view, served, step):
+                deleted.append(position)
+        if samples.active:
+            samples.applied([step.key for step in steps if step.action != CHECK], [])
+        return [OK, deleted]
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)

@@ -26,7 +26,7 @@ from raftkv.machines.commands.controller import (
     UserCommand,
 )
 from raftkv.machines.commands.coordinator import Begin, End, Fence, RecordCommand
-from raftkv.machines.commands.keys import Clear, KeyWrite, Put, PutExpiring, Set
+from raftkv.machines.commands.keys import Clear, KeyWrite, Put, PutExpiring, Set, WriteRun
 from raftkv.machines.commands.maintenance import ApplyConfigWithLoss
 from raftkv.machines.commands.migration import ImportChunk, ImportInstall
 from raftkv.machines.commands.replicated import UpdateUsers
@@ -145,6 +145,18 @@ def _put_expiring(command: PutExpiring, shards: int, level: int) -> Result | Non
 
 def _set(command: Set, shards: int, level: int) -> Result | None:
     return bad_request(_BAD_EXPIRY) if command.ttl_ms and command.expires_ms else _key_in_shard(command, shards, level)
+
+
+def _run(command: WriteRun, shards: int, level: int) -> Result | None:
+    bytes_left = TXN_BYTES_MAX
+    for step in command.steps:
+        key: bytes = step.key
+        if step.ttl_ms and step.expires_ms:
+            return bad_request(_BAD_EXPIRY)
+        if shards and step.shard != shard_of(key, shards):
+            return bad_request("a key does not belong to the specified shard")
+        bytes_left -= len(key) + len(step.value)
+    return _refuse_totals(0, bytes_left)
 
 
 def _clear(command: Clear, shards: int, level: int) -> Result | None:
@@ -414,6 +426,7 @@ _RULES: Final[list[tuple[type[Command], Rule]]] = [
     *_for(SessionCommand, _session),
     *_for(KeyWrite, _key_in_shard),
     *_for(PutExpiring, _put_expiring),
+    *_for(WriteRun, _run),
     *_for(Clear, _clear),
     *_for(TxnStep, _txid),
     *_for(TxnCommit, _parts),

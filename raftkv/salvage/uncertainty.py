@@ -16,7 +16,7 @@ import msgpack
 from raftkv.machines import rows
 from raftkv.machines.collections.editor import generation_of
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Set, ShardWrite
+from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Set, ShardWrite, WriteRun
 from raftkv.machines.commands.maintenance import Purge, Reap, RestoreClose, StopServing
 from raftkv.machines.commands.migration import MigrationCommand
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnLock, TxnPrepare, TxnStep, TxnVote, WithParts
@@ -290,6 +290,11 @@ def _keys_by_shard(command: Command) -> dict[int, list[bytes]]:
         return {command.shard: list(command.keys)}
     if isinstance(command, (KeyWrite, Set)):
         return {command.shard: [command.key]}
+    if isinstance(command, WriteRun):
+        keys: dict[int, list[bytes]] = {}
+        for step in command.steps:
+            keys.setdefault(step.shard, []).append(step.key)
+        return keys
     if isinstance(command, (ShardWrite, MigrationCommand, Purge, Reap)):
         return {command.shard: []}
     return {number: [] for number in shards_of(command)} if isinstance(command, TxnStep) else {}

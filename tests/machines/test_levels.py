@@ -16,7 +16,7 @@ import pytest
 import raftkv
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Set
+from raftkv.machines.commands.keys import Set, WriteRun
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.formats import FORMATS, LIMITS, NOT_REPLICATED, Since
@@ -46,6 +46,7 @@ COMMANDS = """\
 4 GROUP 15 OVERWRITE … key value if_version expected
 5 GROUP 16 INCR_CAPPED … key by ttl_ms ttl_ms_max
 5 GROUP 17 RETAIN … prefix keep_ms confirms
+6 GROUP 19 WRITE_RUN steps
 5 GROUP 110 WALL_TIME unix_us cluster_ms
 5 GROUP 111 TRIM shard prefix cluster_ms
 2 GROUP 62 REAP shard owner
@@ -240,7 +241,7 @@ def test_no_format_is_without_a_level() -> None:
 def test_every_command_has_exactly_one_handler() -> None:
     group, controllers, coordinators = KvMachine(1), ShardMapMachine(), CoordinatorMachine()
     for machine, handled in (
-        (group, [*group._system, *group.writes.handlers, Set]),  # `_answer` executes a Set itself
+        (group, [*group._system, *group.writes.handlers, Set, WriteRun]),  # `_answer` executes these two itself
         (controllers, [*controllers._system, *controllers._others, *controllers._changes]),
         (coordinators, [*coordinators._handlers]),
     ):

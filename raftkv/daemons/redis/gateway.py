@@ -17,13 +17,11 @@ from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.execution.census import Census
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.cursors import Cursors
-from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import WorkerJob
-from raftkv.daemons.redis.execution.key_counts import KeyCounts
 from raftkv.daemons.redis.execution.local import LocalStore
 from raftkv.daemons.redis.execution.remote import RemoteStore
-from raftkv.daemons.redis.execution.scanning import Scanner, Scope
+from raftkv.daemons.redis.execution.scanning import Scanner
 from raftkv.daemons.redis.nodes import Nodes
 from raftkv.daemons.redis.oversized import Oversized
 from raftkv.daemons.redis.pubsub.bus import Bus
@@ -37,7 +35,6 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.limits import CONNECTIONS_MAX
 from raftkv.protocol.users import ADMIN
 
@@ -100,12 +97,6 @@ class Gateway:
         kv._cluster.caller.waits_for_space = False  # a waiting push would hold up the pops of its key
         kv._cluster.pool.address = options.address
         kv._cluster.router.more_controllers = lambda: machine.shards.addresses.controllers
-        self.pool = Pool(launch_worker, tasks)
-        serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
-        self.runner = Runner(self.pool, serves, partial(answer_worker, self))
-        redirect = None if self.nodes is None else self.nodes.redirection
-        self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
-        self.blocking = BlockingCommands(self.executor, tasks, self.boot, options.redis_timeout_s)
         self.bus = Bus(
             options,
             self.boot,
@@ -117,6 +108,12 @@ class Gateway:
         cursors = Cursors(self.boot, public_rng, self.bus.ask)
         here = local.shards if self.is_cluster else None
         self.scanner = Scanner(kv, public_rng, here, cursors, options.redis_timeout_s)
+        self.pool = Pool(launch_worker, tasks)
+        serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
+        self.runner = Runner(self.pool, serves, partial(answer_worker, self))
+        redirect = None if self.nodes is None else self.nodes.redirection
+        self.executor = Executor(local, RemoteStore(kv, self.runner.run, self.scanner, tasks), redirect, rng)
+        self.blocking = BlockingCommands(self.executor, tasks, self.boot, options.redis_timeout_s)
         self.notifications = Notifications(options, kv, self.bus.subscriptions, logins, tasks)
         self.pause = Pause()
         self.oversized = Oversized()
@@ -128,7 +125,6 @@ class Gateway:
         self.runner.kill()
         self.notifications.configure(self.notifications.initial_flags)
         self.census = Census(self.scanner, self.tasks)
-        self.key_counts = KeyCounts(self.scanner, self.tasks)
         self.sources = Sources()
         self.pause.end()
         self.slow_log.records.clear()
@@ -163,12 +159,6 @@ class Gateway:
     def acts_as_master(self) -> bool:
         """Whether clients are told that this daemon is a master. Outside cluster mode every daemon accepts writes."""
         return not self.is_cluster or self.local.leads
-
-    def scope(self, database: int | None) -> Scope:
-        """Return the keys of a database, or with None those of all."""
-        if database is None:
-            return Scope()
-        return Scope(PREFIXES[database], b"" if database else DATABASES_PREFIX)
 
     # ---- commands for all daemons
 

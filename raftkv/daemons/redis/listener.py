@@ -203,5 +203,4 @@ async def _execute_for_worker(gateway: Gateway, owner: Session, database: int, a
         command = forbidden.command
     if command.spec.name in pubsub.PUBLISHING:
         return await pubsub.count_receivers(gateway, args)
-    reply = gateway.call(session, command)
-    return await (reply if command.kind is Kind.SCAN else resolve(reply))  # a failed scan fails the whole script
+    return await resolve(gateway.call(session, command))

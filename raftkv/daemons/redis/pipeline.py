@@ -1,6 +1,7 @@
 """One client's command pipeline: admits commands, starts them in order, and encodes the replies in order. No I/O.
 
 Consecutive commands with the same route form a run. A run starts when the previous run has finished.
+If the cluster's state makes a command fail, those that the client has already sent behind it are refused.
 
 Clients time out and resend after a few seconds. To avoid applying a command twice, it is dropped if it hasn't entered a
 log by its deadline. It is also dropped if its client has disconnected, unless its batch has already run.
@@ -31,6 +32,8 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import (
     DISCONNECT,
     Transient,
+    behind_a_failure,
+    ends_pipeline,
     like_a_restart,
     outcome_of,
     refusal_of,
@@ -90,6 +93,8 @@ class Pipeline:
         """The requests before this position have waited for HOLD_S."""
         self._pipelined_until = 0
         """The client has sent its requests up to this number without waiting for replies."""
+        self._refused_until = 0
+        """The requests up to this number were sent behind one that has failed."""
         self._large_read: Command | None = None
         """The command in flight, if a worker is to run it in case it reads too much for the event loop."""
         self._slow_log: SlowLog = gateway.slow_log
@@ -122,6 +127,8 @@ class Pipeline:
             )
             if command.spec.is_collection:
                 self._note_collections(command)
+            if session.requests < self._refused_until and (command.kind <= Kind.SCAN or spec.may_write):
+                raise behind_a_failure()
             if self._is_paused(command):
                 self.is_busy = True
                 self._pause.waiting[session.id] = self._resume
@@ -342,6 +349,10 @@ class Pipeline:
         session.requests += 1
         if self._audited or self._overdue:
             self._audited, self._overdue = max(0, self._audited - 1), max(0, self._overdue - 1)
+        if isinstance(result, Exception) and ends_pipeline(result):
+            self._refused_until = session.requests + len(self.queue)
+            if not session.client.buffers().is_reading:  # the end of the pipeline is unknown
+                session.close_after_reply = True
         if session.silent_for:
             session.silent_for -= session.silent_for > 0
         elif result is OK:

@@ -16,6 +16,7 @@ from raftkv.daemons.replica.delays import QueueingDelay
 from raftkv.daemons.replica.timeline import PENDING, Batch, Timeline
 from raftkv.daemons.replica.waiting import Deliver, Waiter
 from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import WriteRun
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
 from raftkv.raft import errors as refusal
@@ -23,7 +24,8 @@ from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
 
 BATCH_COMMANDS_MAX: Final = 1024
-"""The most commands in one entry. An entry is applied without yielding, so this bounds how long it blocks the loop."""
+"""The most commands in one entry. An entry is applied without yielding, so this bounds how long it blocks the loop.
+Each step of a `WriteRun` counts as a command."""
 BATCH_BYTES_MAX: Final = 1024 * 1024
 PENDING_COMMANDS_MAX: Final = 65_536
 """The most commands that may wait to be proposed; further ones fail with `Busy`."""
@@ -74,6 +76,7 @@ class WriteQueue:
         self._pending_bytes = 0
         self._logged: dict[int, tuple[int, list[Waiter]]] = {}
         """The term and the waiters of each of this leader's unapplied entries, by index."""
+        self._pending_weight = 0
         self._proposed_ms = 0
         self._held_ms = 0
         self._held_until_ms = 0
@@ -117,6 +120,7 @@ class WriteQueue:
         self.commands.append(command)
         self._callers.append((deliver, token))
         self._pending_bytes += len(encoded)
+        self._pending_weight += _weight(command)
 
     def _exceeds_pace(self, size_bytes: int) -> bool:
         return self._pending_bytes >= PACED_PENDING_BYTES_MAX // (2 if size_bytes >= LARGE_COMMAND_BYTES else 1)
@@ -163,7 +167,7 @@ class WriteQueue:
         uncommitted = self._uncommitted()
         return len(in_flight) < ENTRIES_IN_FLIGHT_MAX and (
             uncommitted == 0
-            or len(self._encoded) >= self.commands_max
+            or self._pending_weight >= self.commands_max
             or self._pending_bytes >= BATCH_BYTES_MAX
             or self._now_ms() - self._proposed_ms >= self._share_ms(uncommitted)
         )
@@ -195,7 +199,7 @@ class WriteQueue:
         """Propose the queued commands, in as many entries as they need and `may_propose` allows."""
         while self._encoded and self.may_propose():
             count = len(self._encoded)
-            if count > self.commands_max or self._pending_bytes > BATCH_BYTES_MAX:
+            if self._pending_weight > self.commands_max or self._pending_bytes > BATCH_BYTES_MAX:
                 count = self._fitting()
             self._last_count, self._seen = count, 0
             encoded, self._encoded = self._encoded[:count], self._encoded[count:]
@@ -203,6 +207,7 @@ class WriteQueue:
             waiters, self._callers = self._callers[:count], self._callers[count:]
             body = b"".join(encoded)
             self._pending_bytes -= len(body)
+            self._pending_weight = self._pending_weight - sum(map(_weight, commands)) if self.commands else 0
             now_ms, client_queued_ms = self._now_ms(), self._client_queued_ms
             if not self._encoded:
                 self._client_queued_ms = 0
@@ -227,12 +232,13 @@ class WriteQueue:
 
     def _fitting(self) -> int:
         """How many of the pending commands fit into one entry; at least one."""
-        total_bytes = 0
-        for count, encoded in enumerate(self._encoded[: self.commands_max]):
+        total_bytes = weight = 0
+        for count, encoded in enumerate(self._encoded):
             total_bytes += len(encoded)
-            if total_bytes > BATCH_BYTES_MAX and count:
+            weight += _weight(self.commands[count])
+            if (total_bytes > BATCH_BYTES_MAX or weight > self.commands_max) and count:
                 return count
-        return min(len(self._encoded), self.commands_max)
+        return len(self._encoded)
 
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
@@ -256,13 +262,14 @@ class WriteQueue:
         self.commands = [command for _, command, _ in kept]
         self._callers = [waiter for _, _, waiter in kept]
         self._pending_bytes = sum(map(len, self._encoded))
+        self._pending_weight = sum(map(_weight, self.commands))
         self._fail(refused, Busy("the log is not accepting commands at the moment"))
 
     def refuse_pending(self, error: RaftKVError) -> None:
         """Refuse all commands that aren't proposed yet, because this replica's role has changed or it is stopping."""
         refused, self._callers = self._callers, []
         self._encoded, self.commands, self._pending_bytes = [], [], 0
-        self._client_queued_ms = 0
+        self._client_queued_ms = self._pending_weight = 0
         self._times.clear()
         self._fail(refused, error)
 
@@ -326,3 +333,7 @@ class WriteQueue:
         self.failed += len(waiters)
         for deliver, token in waiters:
             deliver(token, error)
+
+
+def _weight(command: Command) -> int:
+    return len(command.steps) if type(command) is WriteRun else 1

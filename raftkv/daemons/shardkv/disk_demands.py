@@ -77,6 +77,8 @@ class Demands:
             isinstance(command, WithParts)
             and any(item is not None and not _encoded(item) for part in command.parts for _, item in part.writes)
         )
+        if isinstance(command, keys.WriteRun):
+            demand.adds_strings = any(step.action in (keys.STORE, keys.EXTEND) for step in command.steps)
         demand.deletes_retained = self._deletes_retained(command)
         for edit in _edits(command):
             size_bytes -= len(edit.encoded)
@@ -107,6 +109,8 @@ class Demands:
         deleted = [(command.shard, command.key)] if isinstance(command, (keys.Delete, keys.DeleteIf)) else []
         if isinstance(command, WithParts):
             deleted = [(part.shard, key) for part in command.parts for key, item in part.writes if item is None]
+        elif isinstance(command, keys.WriteRun):
+            deleted = [(step.shard, step.key) for step in command.steps if step.action == keys.REMOVE]
         return any(shard in serving and key.startswith(serving[shard].retained) for shard, key in deleted)
 
     def _note_popped(self, key: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Writes to one key or one prefix, outside transactions. `group/kv_writes.py` executes them.
+"""Writes to keys or to a prefix, outside transactions. `group/kv_writes.py` executes them.
 
 `if_version` is the version that the key must have, 0 if it must be absent, or None for no condition. An expiry is
 either a time to live, `ttl_ms`, or a time on the shard's clock, `expires_ms`; the other field is 0.
@@ -7,24 +7,32 @@ either a time to live, `ttl_ms`, or a time on the shard's clock, `expires_ms`; t
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta
 
 from raftkv.machines.commands.base import Command, SessionCommand
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
-from raftkv.protocol.fields import Key, Need, Number, Positive, Value, size_limit
+from raftkv.protocol.fields import Key, Need, Number, Positive, Record, Value, size_limit
 from raftkv.protocol.limits import (
     KEY_BYTES_MAX,
     RETAINED_PREFIX_BYTES_MAX,
     RETENTION_MS_MAX,
     SLICE_KEYS_MAX,
     TXN_BYTES_MAX,
+    TXN_KEYS_MAX,
     VALUE_BYTES_MAX,
 )
 from raftkv.protocol.users import ADMIN, USER, WRITE
 
 Prefix = Annotated[bytes, size_limit("the prefix", KEY_BYTES_MAX)]
+
+# The actions of a `RunStep`
+CHECK: Final = 0
+STORE: Final = 1
+REMOVE: Final = 2
+EXTEND: Final = 3  # appends `value`
+SET_TTL: Final = 4  # to `ttl_ms`, or removes the TTL if that is 0
 
 
 class ShardWrite(SessionCommand):
@@ -106,6 +114,30 @@ class Set(Command, tag=8):
     value: Value
     ttl_ms: Number
     expires_ms: Number
+
+
+class RunStep(Record):
+    """What a `WriteRun` does to one key."""
+
+    shard: int
+    key: Key
+    if_version: Number | None
+    action: Annotated[int, Meta(ge=CHECK, le=SET_TTL)]
+    value: Value
+    ttl_ms: Number
+    expires_ms: Number
+
+
+class WriteRun(Command, tag=19):
+    """A Redis client's pipelined writes. Either all are applied, in order and each at a revision of its own, or none.
+
+    Every `if_version` refers to the state before the run. Like `Set`, the command is never retried, so it needs neither
+    a session nor a transaction's outcome.
+    """
+
+    since = 6
+
+    steps: Annotated[list[RunStep], Meta(min_length=1, max_length=TXN_KEYS_MAX)]
 
 
 class DeleteIf(KeyWrite, tag=9):

@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import (
+    EXTEND,
+    REMOVE,
+    SET_TTL,
+    STORE,
     Append,
     AppendIf,
     Cas,
@@ -28,6 +32,7 @@ from raftkv.machines.commands.keys import (
     Put,
     PutExpiring,
     Retain,
+    RunStep,
     Set,
     ShardWrite,
 )
@@ -38,6 +43,7 @@ from raftkv.machines.records import Found
 from raftkv.machines.results import CAS_MISMATCH, LOCKED, OK, TOO_LARGE, VERSION_MISMATCH, WRONG_TYPE, Result
 from raftkv.protocol import errors
 from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.runtime.long_work import note_work
 
 if TYPE_CHECKING:
     from raftkv.machines.group.collection_writes import CollectionWrites
@@ -101,6 +107,28 @@ class Writes:
             if holder is not None:
                 return [LOCKED, holder]
         return [OK, self._keyspace.put(view, shard, put.key, put.value, put.ttl_ms, put.expires_ms)]
+
+    def refuse_step(self, view: Overlay, shard: Shard, step: RunStep) -> Result | None:
+        """Return the refusal of a `WriteRun` if the step's key is locked, or isn't at the required version."""
+        if not shard.locks.is_free:
+            holder = shard.locks.of_write(step.key, self._shards.map_time_ms)
+            if holder is not None:
+                return [LOCKED, holder]
+        return self._refuse_version(view, shard, step.key, step.if_version)
+
+    def execute_step(self, view: Overlay, shard: Shard, step: RunStep) -> bool:
+        """Return whether the step has deleted a key. One that doesn't suit its key's value has no effect."""
+        action, key = step.action, step.key
+        note_work()
+        if action == STORE:
+            self._keyspace.put(view, shard, key, step.value, step.ttl_ms, step.expires_ms)
+        elif action == REMOVE:
+            return self._keyspace.delete(view, shard, key)
+        elif action == EXTEND:
+            self._extend(view, shard, key, step.value)
+        elif action == SET_TTL and (found := self._keyspace.live(view, shard, key)).value is not None:
+            self._keyspace.set_ttl(view, shard, key, found, step.ttl_ms)
+        return False
 
     def _put(self, view: Overlay, shard: Shard, put: Put) -> Result:
         key = put.key

@@ -18,6 +18,9 @@ from raftkv.machines.collections.operations import decode_operations
 from raftkv.machines.collections.pages import Budget
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import (
+    EXTEND,
+    REMOVE,
+    SET_TTL,
     Append,
     AppendIf,
     Cas,
@@ -30,8 +33,10 @@ from raftkv.machines.commands.keys import (
     Operate,
     Overwrite,
     Put,
+    RunStep,
     Set,
     ShardWrite,
+    WriteRun,
 )
 from raftkv.machines.commands.maintenance import Purge, Reap, Trim
 from raftkv.machines.commands.replicated import AdvanceClusterTime
@@ -95,7 +100,7 @@ if TYPE_CHECKING:
 SINGLE_PAGES_MAX: Final = 6
 """After so many pages, a missing one is fetched with its siblings. An operation on one element needs fewer."""
 MARKS_ROWS_MAX: Final = 4_096
-_HEADER_READERS: Final = frozenset((Delete, DeleteIf, TxnLock, TxnCommit, TxnPrepare, TxnVote))
+_HEADER_READERS: Final = frozenset((Delete, DeleteIf, TxnLock, TxnCommit, TxnPrepare, TxnVote, WriteRun))
 
 
 @final
@@ -213,6 +218,10 @@ class ReadPlanner:
                 continue
             if type(command) is Delete or type(command) is DeleteIf:
                 self._add_row(rows, command.shard, command.key)
+            elif type(command) is WriteRun:
+                for step in command.steps:
+                    if step.action == REMOVE:
+                        self._add_row(rows, step.shard, step.key)
             elif type(command) is TxnLock:
                 for key in command.keys:
                     self._add_row(rows, command.shard, key)
@@ -250,6 +259,9 @@ class ReadPlanner:
                 else:
                     plan.has_cursor = True
                     plan.steps.append(partial(_add_reap, plan, shard, command.owner))
+            elif isinstance(command, WriteRun):
+                for step in command.steps:
+                    self._add_step(plan, step)
             elif isinstance(command, WithParts):
                 for part in command.parts:
                     self._add_part(plan, command.txid, part, budget)
@@ -282,6 +294,18 @@ class ReadPlanner:
                 scan = ScanHint([row_range(shard, write.prefix, b"", None)], FEW_KEYS_MAX, FEW_BYTES_MAX)
             marks = shard.prefix + KIND_MARKS
             plan.scans += [scan, ScanHint([(marks, prefix_end(marks))], MARKS_ROWS_MAX)]
+
+    def _add_step(self, plan: ReadPlan, step: RunStep) -> None:
+        shard = self._serving.get(step.shard)
+        if shard is None:
+            return
+        _add_retained(plan, shard, step.key)
+        if step.action == REMOVE:
+            self._add_marks(plan, shard, step.key)
+        elif step.if_version is not None or step.ttl_ms or step.expires_ms:
+            plan.rows.append(locate(shard, step.key))
+        if step.action in (EXTEND, SET_TTL):
+            plan.need = VALUE
 
     def _add_part(self, plan: ReadPlan, txid: bytes, part: Part, budget: Budget) -> None:
         shard = self._serving.get(part.shard)

@@ -32,13 +32,16 @@ def encode_command(arguments: Sequence[bytes]) -> bytes:
 
 
 class RedisClient(asyncio.Protocol):
-    """A connection to the gateway of one daemon, for one command at a time."""
+    """A connection to the gateway of one daemon, for one command or pipeline at a time."""
 
     def __init__(self) -> None:
         self.messages: deque[bytes] = deque()
         """The Pub/Sub messages that it has received."""
         self._reader = hiredis.Reader()
         self._reply: asyncio.Future[Any] | None = None
+        self.replies: list[Any] = []
+        """The replies to the latest pipeline, including errors."""
+        self._missing = 0
         self._transport: asyncio.Transport | None = None
 
     @property
@@ -61,6 +64,11 @@ class RedisClient(asyncio.Protocol):
                 self.messages.append(reply[2])
             elif self._reply is None or self._reply.done():
                 return
+            elif self._missing:
+                self.replies.append(reply)
+                self._missing -= 1
+                if not self._missing:
+                    self._reply.set_result(None)
             elif isinstance(reply, hiredis.ReplyError):
                 error = next((ERRORS[text] for text in ERRORS if str(reply).startswith(text)), Unavailable)
                 self._reply.set_exception(error(str(reply)))
@@ -69,10 +77,18 @@ class RedisClient(asyncio.Protocol):
 
     async def ask(self, *arguments: bytes) -> Any:
         """Send a command, and return its reply. Raise OutcomeUnknown, or another error if it wasn't executed."""
+        return await self._send(encode_command(arguments))
+
+    async def pipeline(self, commands: Sequence[Sequence[bytes]]) -> None:
+        """Send commands at once, and wait until all have `replies`."""
+        self.replies, self._missing = [], len(commands)
+        await self._send(b"".join(map(encode_command, commands)))
+
+    async def _send(self, data: bytes) -> Any:
         if self._transport is None:
             raise Unavailable("the connection broke")
         self._reply = asyncio.get_running_loop().create_future()
-        self._transport.write(encode_command(arguments))
+        self._transport.write(data)
         return await self._reply
 
     def close(self) -> None:
@@ -106,6 +122,15 @@ class Gateways:
         except TimeoutError:
             self.client.close()
             raise OutcomeUnknown("no reply in time") from None
+
+    async def pipeline(self, commands: Sequence[Sequence[bytes]]) -> list[Any]:
+        """Send commands over the current connection. Return the replies that arrive before it breaks or times out."""
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                await self.client.pipeline(commands)
+        except (TimeoutError, RaftKVError):
+            self.client.close()
+        return self.client.replies
 
     async def connect(self) -> None:
         self.client.close()

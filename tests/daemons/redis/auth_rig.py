@@ -39,7 +39,7 @@ class OneShard:
 
         return SimpleNamespace(count=count)
 
-    async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes) -> None:
+    async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes, all: bool) -> None:
         pass
 
 

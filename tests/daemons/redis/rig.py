@@ -36,7 +36,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.raft.messages import RequestVote
 from tests.daemons.rig import Rig
@@ -92,6 +92,9 @@ class FakeRemote:
             self._gateway.executor.local.attempt(batch)  # no test writes in between, so it needs no locks
         else:
             self._add(batch)
+
+    def committable(self, commands: list[Command]) -> int:
+        return len(commands)
 
     def write(self, write: Write) -> Write:
         return write
@@ -157,7 +160,7 @@ class FakeRemote:
 
     @property
     def source(self) -> Source:
-        return Source(self._load, self._load, cast(Any, None))
+        return Source(self._load, self._load, cast(Any, None), self._gateway.scanner.read)
 
     async def _load(self, keys: Request) -> dict[bytes, Found]:
         self.touched.update(keys)
@@ -278,8 +281,9 @@ class FakeTransport(asyncio.Transport):
 class RedisRig:
     """A gateway on the leader of three. The peers acknowledge when `rig.commit_all` or `settle` says so."""
 
-    def __init__(self, mode: str, errors: str = "detailed") -> None:
+    def __init__(self, mode: str, errors: str = "detailed", level: int = PRESENT.highest) -> None:
         self.rig = Rig(voters=3)
+        self._level = PRESENT.level(level)
         self.holdings = Holdings()
         self.crashes: list[BaseException] = []
         self._mode = mode
@@ -288,7 +292,7 @@ class RedisRig:
     async def start(self) -> RedisRig:
         await self.rig.start()
         await self.rig.lead()
-        self.rig.replica.propose_level(FLOOR, lambda token, result: None, None)
+        self.rig.replica.propose_level(self._level, lambda token, result: None, None)
         await self.rig.commit_all()
         peers = {0: "a:1", 1: "a:2", 2: "a:3"}
         options = DaemonOptions(
@@ -350,9 +354,14 @@ class RedisRig:
         await self.rig.until(lambda: not self.rig.replica.is_leader)
 
 
-def on_a_leader(script: Callable[[RedisRig], Awaitable[None]], mode: str = "plain", errors: str = "detailed") -> None:
+def on_a_leader(
+    script: Callable[[RedisRig], Awaitable[None]],
+    mode: str = "plain",
+    errors: str = "detailed",
+    level: int = PRESENT.highest,
+) -> None:
     """Run `script` in virtual time. `mode` is that of `--redis-mode`, and `errors` that of `--redis-errors`."""
-    rig = RedisRig(mode, errors)
+    rig = RedisRig(mode, errors, level)
 
     async def run() -> None:
         await script(await rig.start())

@@ -194,7 +194,7 @@ def run_remotely(kv: Kv, commands: list[str]) -> tuple[Attempt, int]:
         return pages_of(kv, key, version, numbers)
 
     async def run() -> View:
-        store = RemoteStore(cast(Any, SimpleNamespace(_flags=0, _cluster=None)), cast(Any, None), cast(Any, None))
+        store = RemoteStore(cast(Any, SimpleNamespace(_flags=0, _cluster=None)), *[cast(Any, None)] * 3)
         store.collections = cast(Any, SimpleNamespace(pages=pages))
         return await store._run_with_pages(batch, {key: kv.get(key) for key in job.keys})
 

@@ -425,7 +425,7 @@ def test_the_remote_store_delivers_an_immediate_refusal_later() -> None:
 
     async def refuse() -> None:
         kv = RaftKV(["127.0.0.1:9"], rng=random.Random(1))
-        remote = RemoteStore(kv, cast(Any, None), Tasks(lambda name, error: None))
+        remote = RemoteStore(kv, cast(Any, None), cast(Any, None), Tasks(lambda name, error: None))
         await remote.close()
         heard: list[RaftKVError] = []
 

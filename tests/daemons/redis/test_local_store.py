@@ -51,11 +51,9 @@ def test_a_read_is_answered_when_a_majority_confirms_the_leader() -> None:
 @pytest.mark.long
 def test_a_session_row_keeps_one_reply_however_many_writes_are_in_flight() -> None:
     async def script(rig: RedisRig) -> None:
-        connection, transport = rig.connect()
-        for _ in range(3):
-            connection.data_received(many(*(f"DEL k{number}" for number in range(1000))))
-            await rig.rig.commit_all()
-        await rig.rig.until(lambda: transport.sent == b":0\r\n" * 3000)
+        transports = [rig.send(f"DEL k{number}") for number in range(300)]
+        await rig.rig.commit_all()
+        assert {transport.sent for transport in transports} == {b":0\r\n"}
         assert rig.rig.replica.machine.sessions_in_memory == 1  # type: ignore[attr-defined]
         rows = [
             row
@@ -139,7 +137,7 @@ def test_the_leader_applies_the_commands_that_followers_decode() -> None:
 
         replica.writes.add = watched  # type: ignore[method-assign]
         connection, _ = rig.connect()
-        connection.data_received(many("SET a 1", "DEL a", "MSET a 1 b 2", "INCR a"))
+        connection.data_received(many("SET a 1", "DEL a", "INCR a", "MSET a 1 b 2", "PING", "DEL a"))
         for _ in range(4):
             await rig.rig.commit_all()
         assert len(seen) == 4 and all(decoded == command for decoded, command in seen)

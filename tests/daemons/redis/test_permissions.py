@@ -152,7 +152,7 @@ def test_a_pipeline_audits_each_refusal_once(mode: Mode) -> None:
 def test_trial_mode_keeps_a_pipeline_in_one_run() -> None:
     async def script(rig: AuthRig) -> None:
         rig.client().send(*["SET k v"] * 5)
-        assert len(rig.reached) == len(rig.audit) == 5
+        assert len(rig.reached) == 1 and len(rig.audit) == 5
 
     with_users(script, Mode.TRIAL)
 

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Busy, Locked, OutcomeUnknown, Timeout
+from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 
 
@@ -38,35 +38,6 @@ def test_a_deposed_leader_forwards_new_commands() -> None:
         lines = transport.sent.split(b"\r\n")
         assert lines[:4] == [b"$3", b"one", b"$3", b"two"] and lines[4].startswith(b"-CLUSTERDOWN")
         assert [line[:20] for line in lines[5:7]] == [b"-ERR outcome unknown"] * 2 and lines[7] == b"+PONG"
-
-    on_a_leader(script)
-
-
-def test_writes_of_a_locked_key_are_forwarded_in_order() -> None:
-    async def script(rig: RedisRig) -> None:
-        await rig.lock(b"held")
-        connection, transport = rig.connect()
-        connection.data_received(many("SET a 1", "SET held 2", "SET b 3", "SET held 4", "PING"))
-        await rig.rig.commit_all()
-        assert transport.sent == b""
-        assert len(rig.remote.waiting) == 1  # one after the other
-        assert rig.remote.answer(1) == [b"SET", b"held", b"2"]
-        assert rig.remote.answer(Locked(b"t" * 16)) == [b"SET", b"held", b"4"]
-        lines = transport.sent.split(b"\r\n")
-        assert lines[:3] == [b"+OK", b":1", b"+OK"] and lines[3].startswith(b"-TRYAGAIN") and lines[4] == b"+PONG"
-
-    on_a_leader(script)
-
-
-def test_a_refused_write_is_not_forwarded_after_a_later_one_has_applied() -> None:
-    async def script(rig: RedisRig) -> None:
-        locked = Locked(b"t" * 16).to_result()
-        results = iter([locked, locked, [0, 9]])
-        rig.rig.replica.submit = lambda raw, deliver, token: deliver(token, next(results))  # type: ignore[method-assign]
-        transport = rig.send("SET k 1", "SET other 2", "SET k 3")
-        assert rig.remote.answer(5) == [b"SET", b"other", b"2"]
-        lines = transport.sent.split(b"\r\n")
-        assert lines[0].startswith(b"-TRYAGAIN") and lines[1:3] == [b":5", b"+OK"]
 
     on_a_leader(script)
 

@@ -84,7 +84,7 @@ def test_a_scan_finds_every_key_once() -> None:
         assert run(all_of(scanner, b"COUNT", count)) == [b"a0", b"a1", b"a2", b"a3", b"a4", b"b0", b"b1", b"b2", b"b3"]
     assert run(all_of(scanner, b"MATCH", b"?3", b"COUNT", b"2")) == [b"a3", b"b3"]
     assert run(all_of(scanner, b"TYPE", b"hash")) == []
-    assert run(scanner.count(EVERYTHING, Tally(None))) == 9
+    assert run(scanner.count(EVERYTHING)) == 9
     assert run(scanner.keys(b"b*")) == [b"b0", b"b1", b"b2", b"b3"]
 
 
@@ -168,12 +168,12 @@ def test_a_scan_goes_on_where_shards_have_gone_and_takes_in_what_comes() -> None
 
 def test_keys_and_dbsize_are_of_one_moment() -> None:
     scanner = scanner_of(Here((0b001, 0), (0b101, 0), (0b100, 0b001), (0b100, 0)))
-    assert run(scanner.count(EVERYTHING, Tally(None))) == 4
+    assert run(scanner.count(EVERYTHING)) == 4
     assert run(scanner.keys(b"*")) == [b"b0", b"b1", b"b2", b"b3"]
     scanner = scanner_of(Here((0b100, 0b001)))
     scanner._timeout_s = 0.1
     with pytest.raises(Refusal, match="TRYAGAIN"):
-        run(scanner.count(EVERYTHING, Tally(None)))
+        run(scanner.count(EVERYTHING))
 
 
 @pytest.mark.parametrize(("limit", "cause"), [("KEYS_MAX", "keys to examine"), ("KEYS_BYTES_MAX", "exceed 8 bytes")])

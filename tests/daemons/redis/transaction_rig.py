@@ -41,7 +41,7 @@ class Gateway:
         runner = Runner(Pool(launch_worker, tasks), None, unused)
         self._executor = Executor(
             cast(Any, SimpleNamespace(samples=KeySamples())),
-            RemoteStore(self.clerk.kv, runner.run, tasks),
+            RemoteStore(self.clerk.kv, runner.run, unused, tasks),
             None,
             self.clerk.rng,
         )

@@ -16,7 +16,7 @@ import pytest
 
 import raftkv
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
-from raftkv.machines.commands.keys import ShardWrite
+from raftkv.machines.commands.keys import EXTEND, REMOVE, SET_TTL, STORE, ShardWrite
 from raftkv.machines.group import clearing
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.kv_writes import Writes
@@ -125,6 +125,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
         client.command(op.DELETE, b"a"),
         client.command(op.PUT_EXPIRING, b"b", b"v", None, 50, 0),
         [op.SET, 0, b"c", b"v", 0, 0],
+        [op.WRITE_RUN, [[0, b"d", None, action, b"v", 50, 0] for action in (STORE, EXTEND, SET_TTL, REMOVE)]],
         client.command(op.OPERATE, b"list", encode_operations([[LIST_PUSH, 0, b"v"]])),
     )
     run(client.command(op.DELETE_IF, b"c", replica.machine.reads.get(replica.engine, 0, b"c").version))

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftkv.daemons.redis.execution.scanning import EVERYTHING, scope_of
 from raftkv.daemons.redis.wire.parser import Request
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
 
 
-async def scan(gateway: Gateway, database: int, args: Request) -> Any:
-    return await gateway.scanner.scan(args, gateway.scope(database))
+async def read(gateway: Gateway, database: int, args: Request) -> Any:
+    """KEYS, SCAN, DBSIZE and RANDOMKEY, outside of scripts and MULTI."""
+    return await gateway.scanner.read(database, args)
 
 
 def answer_here(gateway: Gateway, args: Request) -> Any:
@@ -19,18 +21,6 @@ def answer_here(gateway: Gateway, args: Request) -> Any:
     return gateway.scanner.cursors.answer(args)
 
 
-async def keys(gateway: Gateway, database: int, args: Request) -> Any:
-    return await gateway.scanner.keys(args[1], gateway.scope(database))
-
-
-async def dbsize(gateway: Gateway, database: int, args: Request) -> Any:
-    return await gateway.key_counts.count(gateway.scope(database))
-
-
-async def randomkey(gateway: Gateway, database: int, args: Request) -> Any:
-    return await gateway.scanner.random_key(gateway.scope(database))
-
-
 async def flush(gateway: Gateway, database: int, args: Request) -> Any:
     """FLUSHDB and FLUSHALL."""
-    return await gateway.scanner.flush(args, gateway.scope(database if args[0].upper() == b"FLUSHDB" else None))
+    return await gateway.scanner.flush(args, scope_of(database) if args[0].upper() == b"FLUSHDB" else EVERYTHING)

@@ -14,6 +14,7 @@ command       a row of the command table, and one invocation of it
 view          the keys that a command reads and writes
 edits         a view's working copies of collections; plans has a command on one collection
 databases     the key prefixes of databases
-scanning      iterates over all shards, for SCAN and FLUSHDB; census counts keys for INFO, and key_counts for DBSIZE
+listings      the scans of a script or MULTI, as ranges of its transaction
+scanning      iterates over all shards, for SCAN and FLUSHDB; census counts keys for INFO
 cursors       maps the cursors of SCAN to positions, across daemons
 """

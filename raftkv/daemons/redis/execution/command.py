@@ -193,7 +193,7 @@ class Command:
     @property
     def reads(self) -> Request:
         """The keys that `run` needs in its view. DEL needs its key, for the reply."""
-        is_blind = self.kind is Kind.WRITE and (self.write is None or self.write.item is not None)
+        is_blind = self.kind is Kind.WRITE and self.spec.kind is not Kind.TRANSACTION
         return [] if is_blind else self.keys
 
     @property

@@ -33,12 +33,14 @@ class ScanPosition(NamedTuple):
 
     The SCAN goes through the shards in `wanted`, lowest first, and has been through those in `walked`. Both are sets:
     bit n is shard n. It goes on behind the key `after` of `shard`, or with the next shard if `after` is None.
+    A SCAN in a transaction advances `floor` instead: all shards have been scanned up to and including that key.
     """
 
     wanted: int = 0
     walked: int = 0
     shard: int = 0
     after: bytes | None = None
+    floor: bytes | None = None
 
     @property
     def left(self) -> int:
@@ -48,12 +50,16 @@ class ScanPosition(NamedTuple):
     def next_shard(self) -> int:
         return self.shard if self.after is not None else (self.left & -self.left).bit_length() - 1
 
+    def precedes(self, shard: int, key: bytes) -> bool:
+        """Whether the SCAN has yet to return this key, which is above `floor`."""
+        return bool(self.left >> shard & 1) and (shard != self.shard or self.after is None or key > self.after)
+
     def then(self, shard: int, after: bytes | None) -> ScanPosition:
         """Return how far the SCAN has come after a page of keys of `shard`.
 
         `after` is the page's last key, or None if the shard has no further page.
         """
-        return ScanPosition(self.wanted, self.walked | (after is None) << shard, shard, after)
+        return ScanPosition(self.wanted, self.walked | (after is None) << shard, shard, after, self.floor)
 
 
 class _SentPosition(NamedTuple):
@@ -63,6 +69,8 @@ class _SentPosition(NamedTuple):
     walked: bytes
     shard: int
     after: bytes | None
+    floor: bytes | None = None
+    """Release 0.6.0 ignores this, and so returns some keys twice, which a SCAN may do."""
 
 
 class Cursors:
@@ -92,7 +100,8 @@ class Cursors:
         answers, silent = await self._ask(question, FETCH_TIMEOUT_S, lambda boot: boot % ISSUERS == cursor // SERIALS)
         for answer in filter(None, answers):
             sent = decode(_SentPosition, answer)
-            return ScanPosition(int.from_bytes(sent.wanted), int.from_bytes(sent.walked), sent.shard, sent.after)
+            wanted, walked = int.from_bytes(sent.wanted), int.from_bytes(sent.walked)
+            return ScanPosition(wanted, walked, sent.shard, sent.after, sent.floor)
         cause = f": the daemon at {silent[0]} may have issued it, and did not answer" if silent else ""
         raise Refusal(f"ERR unknown or expired cursor{cause}; restart the scan with cursor 0")
 
@@ -103,7 +112,7 @@ class Cursors:
         if position is None:
             return None
         wanted, walked = (bits.to_bytes(bits.bit_length() // 8 + 1) for bits in (position.wanted, position.walked))
-        return _SentPosition(wanted, walked, position.shard, position.after)
+        return _SentPosition(wanted, walked, position.shard, position.after, position.floor)
 
     def _own(self, cursor: int) -> ScanPosition | None:
         position = self._positions.pop(cursor, None)

@@ -6,6 +6,8 @@ A store loads the batch's keys, runs the batch, and commits only if no loaded ke
     local error without effect      forwarded to the remote store; in cluster mode a command is redirected instead
     too large, or a low disk        each job is retried separately
     any other                       returned to the client. A write whose outcome is unknown is never retried.
+
+The router handles all errors of a `RunJob`. If a job fails, so do the later jobs of its connection.
 """
 
 from __future__ import annotations
@@ -15,12 +17,13 @@ import random
 from collections.abc import Callable
 from typing import Any, final
 
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.jobs import NEVER, CommandJob, Job, WorkerJob
 from raftkv.daemons.redis.execution.local import LocalStore
 from raftkv.daemons.redis.execution.operations import OperationStore
 from raftkv.daemons.redis.execution.queues import Batch, KeyQueue, enqueue
 from raftkv.daemons.redis.execution.remote import RemoteStore
-from raftkv.daemons.redis.wire.errors import can_forward, timed_out
+from raftkv.daemons.redis.wire.errors import behind_a_failure, can_forward, ends_pipeline, timed_out
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.slots import slot_of
@@ -32,7 +35,7 @@ RETRY_PAUSE_S = 0.004
 OPTIMISTIC_S = 0.5
 """For how long a job may lose conflicts before it takes locks. Those would outlive this daemon by seconds."""
 COLLECTION_CONFLICTS_MAX = 3
-"""The same for a job on collections. Their plain writes never wait for it, so a busy queue could starve it."""
+"""The same for a job on collections or ranges. Their plain writes never wait for it, so they could starve it."""
 
 
 @final
@@ -56,11 +59,14 @@ class Executor:
         self._queues: dict[Any, KeyQueue] = {}
         self._worker_queues: dict[Any, KeyQueue] = {}
         """These are separate, so that an endless script doesn't delay commands on its keys."""
+        self._run_queues: dict[Any, KeyQueue] = {}
         self._on_done = self._done  # bound once, not for each batch
 
     def submit(self, jobs: list[Job]) -> None:
         """Execute jobs in order, in one queue. A job on the local store may be delivered before this returns."""
-        queue = enqueue(self._worker_queues if isinstance(jobs[0], WorkerJob) else self._queues, jobs)
+        first = jobs[0]
+        index = self._run_queues if first.is_run else self._queues
+        queue = enqueue(self._worker_queues if isinstance(first, WorkerJob) else index, jobs)
         if queue is not None:
             self._attempt(queue, queue.take())
 
@@ -97,9 +103,11 @@ class Executor:
         pause_s = 0.0
         if error is not None:
             batch.results.clear()
-            if batch.is_optimistic and isinstance(error, (Conflict, Aborted)) and not is_out_of_space(error):
+            if batch.first.is_run:
+                batch.results = dict.fromkeys(batch.jobs, error)
+            elif batch.is_optimistic and isinstance(error, (Conflict, Aborted)) and not is_out_of_space(error):
                 batch.first.first_conflict_s = min(batch.first.first_conflict_s, self._loop.time())
-                batch.first.collection_conflicts += batch.uses_collections
+                batch.first.collection_conflicts += batch.uses_collections or batch.lists_keys
                 pause_s = RETRY_PAUSE_S * self._rng.random()
             else:
                 self._handle(batch, error)
@@ -108,6 +116,8 @@ class Executor:
             self._sample_batched(batch)
         if len(results) < len(batch.jobs):
             queue.waiting = [job for job in batch.jobs if job not in results] + queue.waiting
+        if queue.waiting and any(isinstance(result, RaftKVError) for result in results.values()):
+            _refuse_later_jobs(batch)
         queue.release_unused()
         if queue.is_merging and queue.waiting:
             self.submit(queue.waiting)
@@ -158,6 +168,18 @@ class Executor:
             self._done(batch, None)
         else:
             self._attempt(queue, jobs)
+
+
+def _refuse_later_jobs(batch: Batch) -> None:
+    """Give a result to each job that would overtake a failed one of its connection. They share their `timeout`."""
+    failed: set[CancelScope] = set()
+    results, queue = batch.results, batch.queue
+    for job in dict.fromkeys(batch.jobs + queue.waiting):
+        if job not in results and job.timeout in failed:
+            results[job] = behind_a_failure()
+        elif ends_pipeline(results.get(job)):
+            failed.add(job.timeout)
+    queue.waiting = [job for job in queue.waiting if job not in results]
 
 
 def _may_be_due_to_one_job(batch: Batch, error: Exception) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.client.rpc.deadlines import CancelScope
-from raftkv.daemons.redis.execution.command import Command
+from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.efforts import Effort
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.view import State, View, has_changed, state_of
@@ -54,8 +54,9 @@ class Job:
         self.runs_alone = False
         self.first_conflict_s = NEVER
         self.collection_conflicts = 0
-        """How many conflicts the job has lost in batches that used collections."""
+        """How many conflicts the job has lost in batches that used collections or ranges."""
         self.is_operation = False
+        self.is_run = False
 
     def run(self, view: View) -> Any:
         """Execute the job. Each attempt calls this with a new view, so it must have no other effect."""
@@ -162,6 +163,22 @@ class PipelineJob(Job):
     def uses(self, result: Any) -> list[tuple[bytes, bool]]:
         answered = self.commands[: len(result)] if isinstance(result, list) else []
         return [(key, command.spec.may_write) for command in answered for key in command.keys]
+
+
+class RunJob(PipelineJob):
+    """Pipelined writes that this replica commits as a whole. The executor neither retries nor forwards them.
+
+    A run of updates queues with all runs that share one of its keys, and would otherwise conflict with it.
+    """
+
+    def __init__(self, commands: list[Command], timeout: CancelScope, deliver: Deliver) -> None:
+        super().__init__(commands, timeout, deliver)
+        self.is_run = self.is_local = True
+        self.keys = self.reads + self.prefetch
+        self.identity = commands[0].identity
+        self.weight = len(commands)
+        if commands[0].kind is Kind.UPDATE:
+            self.queue_keys = self.keys
 
 
 class WatchJob(Job):

@@ -1,8 +1,8 @@
 """The local store: executes commands on this replica. It uses callbacks, because a task would double the cost.
 
 Like native requests, commands use `Replica.submit` and `Replica.read`, and reach only this group's shards. A write is
-never resent, so a SET needs no session. Every other write acknowledges all earlier ones, so the session holds at most
-one reply. After a `definite` error the write had no effect; after any other error its outcome is unknown.
+never resent, so a SET or a run needs no session. Every other write acknowledges all earlier ones, so the session holds
+at most one reply. After a `definite` error the write had no effect; after any other error its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -22,15 +22,32 @@ from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View,
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import AppendIf, Delete, DeleteIf, ExpireIf, KeyWrite, Operate, Put, PutExpiring, Set
+from raftkv.machines.commands.keys import (
+    CHECK,
+    EXTEND,
+    REMOVE,
+    SET_TTL,
+    STORE,
+    AppendIf,
+    Delete,
+    DeleteIf,
+    ExpireIf,
+    KeyWrite,
+    Operate,
+    Put,
+    PutExpiring,
+    RunStep,
+    Set,
+    WriteRun,
+)
 from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.machines.records import Found, item_to_wire
+from raftkv.machines.records import Found, Item, item_to_wire
 from raftkv.machines.results import CODE, OK, VERSION_MISMATCH
 from raftkv.machines.rules import refuse
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, Unavailable, from_result
+from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, TooLarge, Unavailable, from_result
 from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX
 from raftkv.protocol.part_lists import part_of
 from raftkv.protocol.parts import Part
@@ -105,6 +122,15 @@ class LocalStore:
     def map_time_ms(self) -> int:
         return 0 if self.role is None else self.role.map_time_ms
 
+    @property
+    def has_write_runs(self) -> bool:
+        return WriteRun not in self.machine.above
+
+    @property
+    def run_max(self) -> int:
+        """How many writes fit into one log entry. Journals that keep large old values lower this."""
+        return max(1, self._role.replica.writes.commands_max)
+
     def shard_here(self, key: bytes) -> int:
         """Return the key's shard if this group serves it, else -1. A key that is too long has -1, too."""
         shards = self.machine.shard_count
@@ -161,7 +187,7 @@ class LocalStore:
             batch.done(batch, error)
 
     def _prefetch_batch(self, batch: Batch, is_current: bool) -> None:
-        keys = batch.first.keys
+        keys = batch.keys
         if self.waits.is_cold and len(keys) <= LOAD_STEP:
             plan = self._plan(keys)
             if not all(type(job) is CommandJob and not job.command.spec.uses_pages for job in batch.jobs):
@@ -183,11 +209,14 @@ class LocalStore:
             replica = self.check_readable()
             if job.may_write and not replica.is_leader:
                 raise replica.not_leader()
-            if len(job.keys) > LOAD_STEP and (not job.may_write or self.waits.is_cold):
+            if len(batch.keys) > LOAD_STEP and (not job.may_write or self.waits.is_cold):
                 raise TooMuchToLoad
-            found = self.load(job.keys)
+            found = self.load(batch.keys)
         except TooMuchToLoad:
-            self._tasks.start(self._run_large(batch, is_current), "redis-read")
+            if job.is_run:
+                batch.done(batch, TooLarge("the values that the pipeline reads", LOAD_BYTES))
+            else:
+                self._tasks.start(self._run_large(batch, is_current), "redis-read")
         except RaftKVError as error:
             batch.done(batch, error.with_traceback(None))
         else:
@@ -198,7 +227,7 @@ class LocalStore:
             failure = None if is_current else await self._until_readable()
             if failure is not None:
                 raise failure
-            found = await self.load_in_steps(batch.first.keys, batch.timeout)
+            found = await self.load_in_steps(batch.keys, batch.timeout)
             self.check_readable()
         except RaftKVError as error:
             batch.done(batch, error.with_traceback(None))
@@ -211,7 +240,8 @@ class LocalStore:
         except RaftKVError as error:
             batch.done(batch, error.with_traceback(None))
             return
-        if self.commit(view, self._on_committed, batch):
+        are_updates = batch.first.is_run and bool(batch.first.queue_keys)
+        if self.commit(view, self._on_committed, batch, as_run=are_updates):
             return
         if is_current:
             batch.done(batch, None)
@@ -220,7 +250,7 @@ class LocalStore:
 
     def _committed(self, batch: Batch, result: Any) -> None:
         is_stale = type(result) is list and result[CODE] == VERSION_MISMATCH
-        batch.done(batch, Conflict(batch.first.keys) if is_stale else error_in(result))
+        batch.done(batch, Conflict(batch.keys) if is_stale else error_in(result))
 
     # ---- reads
 
@@ -340,8 +370,11 @@ class LocalStore:
 
     # ---- writes: `deliver` gets the log's result array or an error, possibly before the call returns
 
-    def commit(self, view: View, deliver: Deliver, token: Any) -> bool:
-        """Submit the view's changes, on condition that no loaded key has changed. Return False if there are none."""
+    def commit(self, view: View, deliver: Deliver, token: Any, as_run: bool = False) -> bool:
+        """Submit the view's changes, on condition that no loaded key has changed. Return False if there are none.
+
+        `as_run` says that they are independent writes, which watches and `undo` needn't treat as a transaction.
+        """
         shards = self.machine.shard_count or 1
         if self.is_throttled(view.written):
             deliver(token, Unavailable("writes to a migrating shard are throttled"))  # forwarded, and queued there
@@ -353,6 +386,9 @@ class LocalStore:
         changes = view.changes
         if not changes:
             return False
+        if as_run and self.has_write_runs and not view.collections:
+            self.write_run(_steps_of(view, changes, shards), deliver, token)
+            return True
         parts: dict[int, Part] = {}
         for key, found in view.conditions.items():
             part_of(parts, shard_of(key, shards)).reads.append((key, found.version))
@@ -397,6 +433,10 @@ class LocalStore:
             command = Put(*header, key, item.value, version)
         self.submit(command, deliver, token)
 
+    def write_run(self, steps: list[RunStep], deliver: Deliver, token: Any) -> None:
+        self._role.flush_decisions()
+        self.submit(WriteRun(steps), deliver, token)
+
     def submit(self, command: Command, deliver: Deliver, token: Any) -> None:
         replica = self.replica
         if replica is None:
@@ -417,9 +457,31 @@ class LocalStore:
 
     def _is_ours(self, command: Command) -> bool:
         """Whether a Redis client may have sent this. Native ones look the same, but are safely retried."""
-        if isinstance(command, (Set, TxnCommit, Operate)):
+        if isinstance(command, (Set, WriteRun, TxnCommit, Operate)):
             return True
         return isinstance(command, KeyWrite) and command.client_id == self._client_id
+
+
+def step_of(shard: int, key: bytes, item: Item | None, if_version: int | None) -> RunStep:
+    if item is None:
+        return RunStep(shard, key, if_version, REMOVE, b"", 0, 0)
+    return RunStep(shard, key, if_version, STORE, item.value, item.ttl_ms, item.expires_ms)
+
+
+def _steps_of(view: View, changes: dict[bytes, Item | None], shards: int) -> list[RunStep]:
+    """Return a step for each key of a view that has loaded all its keys, and has edited no collection."""
+    steps: list[RunStep] = []
+    for key, found in view.loaded.items():
+        shard, version, edit = shard_of(key, shards), 0 if found.value is None else found.version, view.edits.get(key)
+        if key not in changes:
+            steps.append(RunStep(shard, key, version, CHECK, b"", 0, 0))
+        elif isinstance(edit, bytes):
+            steps.append(RunStep(shard, key, version, EXTEND, edit, 0, 0))
+        elif isinstance(edit, int):
+            steps.append(RunStep(shard, key, version, SET_TTL, b"", edit, 0))
+        else:
+            steps.append(step_of(shard, key, changes[key], version))
+    return steps
 
 
 def error_in(result: Any) -> RaftKVError | None:

@@ -132,23 +132,39 @@ def _keep_readers_out(jobs: list[Job]) -> None:
 
 @final
 class Batch:
-    """One attempt at the first jobs of a queue. Unless they run in a worker, all of them have the same keys.
+    """One attempt at the first jobs of a queue. Except for runs and a worker's jobs, all have the same keys.
 
     The store calls `done(batch, error)`. If that is None, `results` are final, and the jobs without one run again.
     """
 
-    __slots__ = ("done", "first", "is_optimistic", "jobs", "queue", "results", "timeout", "uses_collections")
+    __slots__ = (
+        "done",
+        "first",
+        "is_optimistic",
+        "jobs",
+        "keys",
+        "lists_keys",
+        "queue",
+        "results",
+        "timeout",
+        "uses_collections",
+    )
 
     def __init__(self, queue: KeyQueue, jobs: list[Job], done: Callable[[Batch, Exception | None], None]) -> None:
         self.queue = queue
         self.jobs = jobs
         self.first = jobs[0]
+        self.keys = self.first.keys
+        if self.first.is_run:
+            self.keys = list(dict.fromkeys([key for job in jobs for key in job.keys]))
         self.done = done
         self.timeout: Deadline = jobs[0].timeout if len(jobs) == 1 else JointDeadline([job.timeout for job in jobs])
         self.results: dict[Job, Any] = {}
         self.is_optimistic = True
         """Whether the executor retries a conflict. If not, the SDK does: it queues for the keys, and may lock them."""
         self.uses_collections = False
+        self.lists_keys = False
+        """Whether a script or MULTI has run KEYS, SCAN, DBSIZE or RANDOMKEY."""
 
     def run(self, found: dict[bytes, Found], now_s: float, fetch_page: FetchPage | None = None) -> View:
         """Run the jobs in order on one view of the loaded keys, and return that view."""

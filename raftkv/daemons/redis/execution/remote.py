@@ -18,11 +18,14 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit
 from raftkv.client.values import Collection, Value
+from raftkv.daemons.redis.execution.command import Command
 from raftkv.daemons.redis.execution.edits import PageCache
 from raftkv.daemons.redis.execution.guesses import Guesses
 from raftkv.daemons.redis.execution.jobs import FunctionJob, WatchJob, WorkerJob
+from raftkv.daemons.redis.execution.listings import SnapshotScanner, TransactionScanner
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.scanning import Scanner
 from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.errors import timed_out, too_many_reruns
 from raftkv.daemons.redis.wire.parser import Request
@@ -32,6 +35,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections.pages import WORK_BYTES_MAX
 from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.records import Found, Item, item_to_wire
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
     Aborted,
     Busy,
@@ -39,6 +43,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     ShuttingDown,
     TooLarge,
+    Unavailable,
     VersionMismatch,
 )
 from raftkv.protocol.limits import SCAN_PAIRS_MAX, TXN_KEYS_MAX
@@ -54,16 +59,24 @@ DECLARED_KEYS_MAX = 1_024
 """How many of their declared keys are prefetched for a batch of scripts."""
 RERUNS_FREE = 12
 """So many runs find the pages of any number of point operations. Further ones share the work of one command."""
+LISTING_ADVICE = (
+    "a script or MULTI that writes depends on all keys that it lists; use a pattern with a longer literal prefix, or "
+    "call the script once for each page of a SCAN"
+)
 
 Load = Callable[[Request], Awaitable[dict[bytes, Found]]]
 
 
 class Source(NamedTuple):
-    """The reads of one transaction. `guess` may leave keys out, and `read_pages` is `Collections.pages`."""
+    """The reads of one transaction. `guess` may leave keys out.
+
+    `read_pages` is `Collections.pages`, and `list_keys` is `Scanner.read`.
+    """
 
     load: Load
     guess: Load
     read_pages: Callable[[bytes, int, list[int]], Awaitable[dict[int, bytes]]]
+    list_keys: Callable[[int, Request], Awaitable[Any]]
 
 
 RunInWorker = Callable[[Batch, dict[bytes, Found], Source], Awaitable[View]]
@@ -74,11 +87,12 @@ RunInWorker = Callable[[Batch, dict[bytes, Found], Source], Awaitable[View]]
 class RemoteStore:
     """Reads and writes keys through `kv`, whose reads it makes accept collections."""
 
-    def __init__(self, kv: RaftKV, run_in_worker: RunInWorker, tasks: Tasks) -> None:
+    def __init__(self, kv: RaftKV, run_in_worker: RunInWorker, scanner: Scanner, tasks: Tasks) -> None:
         self._kv = kv
         kv._flags |= TYPED
         self.collections = Collections(kv)
         self._run_in_worker = run_in_worker
+        self._scanner = scanner
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._in_flight = 0
@@ -92,6 +106,22 @@ class RemoteStore:
     def attempt(self, batch: Batch) -> None:
         """Load, run and commit a batch."""
         self.start(self._transact(batch), batch.timeout, batch.done, batch)
+
+    def committable(self, commands: list[Command]) -> int:
+        """Return how many of the commands one transaction can take. Without coordinators, it may write only if all its
+        keys are in one group."""
+        router = self._kv._cluster.router
+        shard_map = router.cached_map
+        if shard_map is None or router.coordinator_gids:
+            return len(commands)
+        gids: set[int] = set()
+        may_write = False
+        for count, command in enumerate(commands):
+            gids.update(shard_map.owners[shard_of(key, shard_map.shards)] for key in command.keys)
+            may_write |= command.spec.may_write
+            if may_write and len(gids) > 1:
+                return max(1, count)
+        return len(commands)
 
     def resolve(self, batch: Batch, commit: TxnCommit, unknown: RaftKVError) -> None:
         """End a batch whose `TxnCommit` has an unknown outcome at this replica, by resending it."""
@@ -156,6 +186,28 @@ class RemoteStore:
         return OK
 
     async def _transact(self, batch: Batch) -> None:
+        try:
+            await self._transact_within_limits(batch)
+        except TooLarge as error:
+            if not batch.lists_keys or len(batch.jobs) > 1:  # the executor retries each job separately
+                raise
+            await self._read_snapshot(batch, error)
+
+    async def _read_snapshot(self, batch: Batch, error: TooLarge) -> None:
+        """Run a job whose listings exceed the limits of a transaction. Raise TooLarge if it turns out to write."""
+        async with self._kv.transaction() as txn:
+            try:
+                await txn._read_from_snapshot()
+            except Unavailable:
+                if self._kv._cluster.router.coordinator_gids or self._loop.time() >= batch.timeout.deadline_s:
+                    raise
+                advice = "beyond that, a script or MULTI needs a snapshot; start coordinators with `raftkv coordinator`"
+                raise TooLarge(error.what, error.limit_bytes, advice=advice) from None
+            await self._run_in(batch, txn, SnapshotScanner(self._scanner, txn))
+            if txn.writes:
+                raise TooLarge(error.what, error.limit_bytes, advice=LISTING_ADVICE)
+
+    async def _transact_within_limits(self, batch: Batch) -> None:
         job = batch.first
         if len(job.keys) > TXN_KEYS_MAX:
             raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
@@ -176,8 +228,8 @@ class RemoteStore:
         attempts._lockable = job.lockable
         await run_transaction(attempts, partial(self._run_in, batch))
 
-    async def _run_in(self, batch: Batch, txn: Transaction) -> None:
-        """Load and run a batch in `txn`, and buffer its changes there."""
+    async def _run_in(self, batch: Batch, txn: Transaction, snapshot: Scanner | None = None) -> None:
+        """Load and run a batch in `txn`, and buffer its changes there. A `snapshot` replaces its ranges."""
         job = batch.first
         batch.results.clear()
         # A commit can't see that an absent key was written and deleted again. So the key is locked, then compared.
@@ -195,10 +247,11 @@ class RemoteStore:
         if isinstance(job, WorkerJob) and not job.watch_has_failed(found):
             guesses = Guesses(txn)
             load, read_pages = partial(_load, txn, prefetch=[]), partial(self.collections.pages, txn=txn)
-            view = await self._run_in_worker(batch, found, Source(load, partial(_guess, guesses), read_pages))
+            source = Source(load, partial(_guess, guesses), read_pages, self._lister(batch, txn, snapshot))
+            view = await self._run_in_worker(batch, found, source)
             txn.forget([key for key in txn.keys if key not in view.loaded])
             await guesses.adopt(view.loaded)
-            if batch.is_optimistic and not absent and await self._commit_alone(view):
+            if batch.is_optimistic and not absent and not batch.lists_keys and await self._commit_alone(view):
                 txn.forget(txn.keys)
                 return
         else:
@@ -216,6 +269,17 @@ class RemoteStore:
                 txn._write(key, item_to_wire(item))
             else:
                 await txn.put(key, item.value, ttl_s=_ttl_s(item), expires_ms=item.expires_ms or None)
+
+    def _lister(
+        self, batch: Batch, txn: Transaction, scanner: Scanner | None
+    ) -> Callable[[int, Request], Awaitable[Any]]:
+        def list_keys(database: int, args: Request) -> Awaitable[Any]:
+            nonlocal scanner
+            batch.lists_keys = True
+            scanner = scanner or TransactionScanner(self._scanner, txn)
+            return scanner.read(database, args)
+
+        return list_keys
 
     async def _run_with_pages(self, batch: Batch, found: dict[bytes, Found], txn: Transaction | None = None) -> View:
         """Run the batch, and restart it whenever it has needed further pages of a collection."""

@@ -2,6 +2,9 @@
 
 Local reads, blind writes and a single forwarded GET, SET or DEL can't conflict, so they go directly to their store.
 Every other command becomes a job for the executor.
+
+A connection's commands take effect in order. So a run commits as a whole, or its commands wait in one key's queue, or
+they run one after the other. A write must never be in flight beside a later one that could succeed without it.
 """
 
 from __future__ import annotations
@@ -14,19 +17,22 @@ from typing import Any, Final, final
 from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.executor import Executor
-from raftkv.daemons.redis.execution.jobs import CommandJob, Job, OperationJob, PipelineJob
-from raftkv.daemons.redis.execution.local import LOAD_BYTES, LOAD_STEP, TooMuchToLoad, error_in
+from raftkv.daemons.redis.execution.jobs import CommandJob, Job, OperationJob, PipelineJob, RunJob
+from raftkv.daemons.redis.execution.local import LOAD_BYTES, LOAD_STEP, TooMuchToLoad, error_in, step_of
 from raftkv.daemons.redis.execution.view import View, check_value
-from raftkv.daemons.redis.wire.errors import can_forward, refusal_of
+from raftkv.daemons.redis.wire.errors import can_forward, ends_pipeline, refusal_of
 from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
+from raftkv.machines.commands.keys import REMOVE, RunStep
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.error_texts import is_out_of_space
-from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge, WrongType
+from raftkv.protocol.errors import BadRequest, Busy, Conflict, RaftKVError, Timeout, TooLarge, Unavailable, WrongType
 from raftkv.protocol.limits import TXN_KEYS_MAX, WRITE_HIGH_WATER_BYTES
 
 BULK_COMMANDS_MIN: Final = 16
-"""A pipeline with so many writes to different collections is one transaction. Fewer run one after the other."""
+"""So many writes are forwarded as one transaction if they can't commit together here. Fewer run key by key."""
+RUN_CONFLICTS_MAX: Final = 3
+"""How often a run is attempted here, while other clients write its keys."""
 SINGLE_COMMANDS_MAX: Final = 32
 """If a low disk refuses a pipeline's transaction, so many of its commands are forwarded one by one."""
 
@@ -39,9 +45,9 @@ class Route(IntEnum):
     READ = 0
     """Here, with other such reads: one read barrier, and one applied state."""
     WRITE = 1
-    """Here, with other blind writes: they enter the log in order."""
+    """Here, with other blind writes: as one log command."""
     UPDATE = 2
-    """Here, with other updates: each in its key's queue, so there is no order between keys."""
+    """Here, with other updates: as one log command, or in their queue if all have the same key."""
     LOCAL = 3
     """Here, alone."""
     FORWARD = 4
@@ -82,6 +88,14 @@ def route_of(executor: Executor, command: Command) -> Route:
     return Route.UPDATE if kind is Kind.UPDATE else Route.LOCAL
 
 
+def _on_first_key(commands: list[Command]) -> int:
+    """Return how many commands at the start have the same key. Each has only one."""
+    key, count = commands[0].keys[0], 1
+    while count < len(commands) and commands[count].keys[0] == key:
+        count += 1
+    return count
+
+
 def discarded(*arguments: Any) -> None:
     """Replaces a callback of a connection that has ended."""
 
@@ -103,11 +117,9 @@ class Runs:
         self._results = _NO_REPLIES
         self._pending = 0
         """How many commands of the run have no result yet."""
-        self._has_refusals = False
-        self._to_forward: list[int] = []
-        """The positions of refused writes that are still to be forwarded, in reverse order."""
+        self._conflicts = 0
         self._on_readable: Callable[[None, RaftKVError | None], None] = self._readable  # bound once
-        self._on_written: Callable[[int, Any], None] = self._written
+        self._on_written: Callable[[Any, Any], None] = self._written
         self._on_result: Callable[[int, Any], None] = self._result
 
     def discard(self) -> None:
@@ -115,6 +127,8 @@ class Runs:
         self._deliver = self._on_readable = self._on_written = self._on_result = discarded
 
     def start(self, route: Route, commands: list[Command]) -> None:
+        if route is Route.WRITE and len(commands) > 1:
+            commands = commands[: self._local.run_max]
         self._commands = commands
         if route is Route.READ:
             self._local.when_readable(self._on_readable, None)
@@ -122,13 +136,13 @@ class Runs:
             self._forward(commands)
         elif route is Route.OPERATE:
             self._operate(commands)
+        elif route is Route.WRITE:
+            self._write(commands)
+        elif len(commands) == 1 or _on_first_key(commands) == len(commands):
+            self._update(len(commands))
         else:
-            self._expect(len(commands))
-            for position, command in enumerate(commands):
-                if route is not Route.WRITE:
-                    self._executor.submit([CommandJob(command, True, self._timeout, self._on_result, position)])
-                else:
-                    self._write(position, command)
+            self._conflicts = 0
+            self._commit_run()
 
     def _expect(self, count: int) -> None:
         self._results = [None] * count
@@ -137,15 +151,7 @@ class Runs:
     def _result(self, position: int, result: Any) -> None:
         self._results[position] = result
         self._pending -= 1
-        if self._pending:
-            return
-        if self._has_refusals:
-            self._has_refusals = False
-            self._to_forward = self._refused_writes()
-        if self._to_forward:
-            self._pending = 1
-            self._forward_one(self._to_forward.pop())
-        else:
+        if not self._pending:
             self._finish(self._results)
 
     def _finish(self, results: list[object]) -> None:
@@ -209,50 +215,89 @@ class Runs:
             if reply_bytes > WRITE_HIGH_WATER_BYTES or loaded_bytes > LOAD_BYTES or local.waits.is_cold != was_cold:
                 break
 
-    # ---- local blind writes
+    # ---- local writes
 
-    def _write(self, position: int, command: Command) -> None:
+    def _write(self, commands: list[Command]) -> None:
+        if len(commands) > 1:
+            self._write_run(commands)
+            return
+        command = commands[0]
         write = command.take_write()
         if write is not None:
-            self._local.write(command.shard, write, self._deleted if write.item is None else self._on_written, position)
+            self._local.write(command.shard, write, self._on_written, write.item is None)
             return
         view = View({})
         reply = command.run(view)
-        if not self._local.commit(view, self._on_written, position):
-            self._result(position, reply)
+        if not self._local.commit(view, self._on_written, False):
+            self._finish([reply])
 
-    def _written(self, position: int, result: Any) -> None:
+    def _written(self, is_deletion: bool, result: Any) -> None:
         error = error_in(result)
-        self._has_refusals |= error is not None
-        self._result(position, OK if error is None else error)
-
-    def _deleted(self, position: int, result: Any) -> None:
-        if error_in(result) is None:
-            self._result(position, int(result[RETURNED]))
+        if error is None:
+            self._finish([int(result[RETURNED]) if is_deletion else OK])
+        elif can_forward(error):  # its shard has moved, or a key is locked
+            self._forward(self._commands)
         else:
-            self._written(position, result)
+            self._finish([error])
 
-    def _refused_writes(self) -> list[int]:
-        """Return the positions of the writes to forward, in reverse order: their shard has moved, or a key is locked.
+    def _write_run(self, commands: list[Command]) -> None:
+        steps: list[RunStep] = []
+        for command in commands:
+            write = command.take_write()
+            if write is not None:
+                steps.append(step_of(command.shard, write.key, write.item, None))
+        if len(steps) == len(commands) and self._local.has_write_runs:
+            self._local.write_run(steps, self._run_written, steps)
+        else:  # an MSET, or any run below cluster version 6, needs a transaction
+            self._conflicts = 0
+            self._commit_run()
 
-        A write keeps its error if a later one on the same key may have applied, because it would now undo that one.
-        """
-        positions: list[int] = []
-        written: set[bytes] = set()
-        for position in range(len(self._results) - 1, -1, -1):
-            keys = self._commands[position].keys
-            if not can_forward(self._results[position]):
-                written.update(keys)
-            elif written.isdisjoint(keys):
-                positions.append(position)
-        return positions
+    def _run_written(self, steps: list[RunStep], result: Any) -> None:
+        error = error_in(result)
+        if error is not None:
+            self._run_failed(error)
+            return
+        replies: list[object] = [0 if step.action == REMOVE else OK for step in steps]
+        for position in result[RETURNED]:
+            replies[position] = 1
+        self._finish(replies)
+
+    def _update(self, count: int) -> None:
+        """Queue the first `count` commands, which have the same keys."""
+        self._expect(count)
+        commands, timeout, deliver = self._commands, self._timeout, self._on_result
+        self._executor.submit([CommandJob(commands[at], True, timeout, deliver, at) for at in range(count)])
+
+    def _commit_run(self) -> None:
+        self._executor.submit([RunJob(self._commands, self._timeout, self._run_ended)])
+
+    def _run_ended(self, _: None, result: Any) -> None:
+        if isinstance(result, list):
+            self._finish(result)
+        elif isinstance(result, Conflict) and self._conflicts + 1 < RUN_CONFLICTS_MAX:
+            self._conflicts += 1
+            self._commit_run()  # which joins the queue of the winner, if that is a run
+        else:
+            self._run_failed(result)
+
+    def _run_failed(self, error: RaftKVError) -> None:
+        """Continue after this replica has failed to commit the run as a whole."""
+        commands = self._commands
+        if not error.definite or isinstance(error, Timeout) or (isinstance(error, Busy) and not is_out_of_space(error)):
+            self._finish([error] * len(commands))
+        elif len(commands) >= BULK_COMMANDS_MIN and (
+            self._executor.redirect is None or all(self._local.leads_all(command.keys) for command in commands)
+        ):
+            self._forward(commands)
+        elif commands[0].kind is Kind.WRITE:
+            self.start(Route.WRITE, commands[:1])
+        else:
+            self._update(_on_first_key(commands))
 
     # ---- writes to collections
 
     def _operate(self, commands: list[Command]) -> None:
-        key, count = commands[0].keys[0], 1
-        while count < len(commands) and commands[count].keys[0] == key:
-            count += 1
+        key, count = commands[0].keys[0], _on_first_key(commands)
         if count < BULK_COMMANDS_MIN <= len(commands) and self._executor.redirect is None:
             self._forward(commands)
             return
@@ -274,39 +319,49 @@ class Runs:
 
     def _forward(self, commands: list[Command]) -> None:
         if len(commands) > 1:
+            commands = commands[: self._executor.remote.committable(commands)]
+        self._commands = commands
+        if len(commands) > 1:
             self._executor.submit([PipelineJob(commands, self._timeout, self._forwarded)])
-        elif commands[0].kind is Kind.UPDATE and commands[0].spec.plan is not None:  # what is left of a halved run
+        elif commands[0].kind is Kind.UPDATE and commands[0].spec.plan is not None:  # what is left of a shortened run
             self._operate(commands)
         else:
             self._expect(1)
-            self._forward_one(0)
+            self._forward_one(0, self._on_result)
 
     def _forwarded(self, _: None, result: Any) -> None:
+        commands = self._commands
         if isinstance(result, TooLarge):
-            self._commands = self._commands[: len(self._commands) // 2]
-            self._forward(self._commands)
+            self._forward(commands[: len(commands) // 2])
         elif is_out_of_space(result):  # the reads, pops and deletions among the commands must still succeed
-            self._commands = self._commands[:SINGLE_COMMANDS_MAX]
-            self._expect(len(self._commands))
-            self._pending, self._to_forward = 1, list(range(len(self._commands) - 1, 0, -1))
-            self._forward_one(0)
+            self._commands, self._results = commands[:SINGLE_COMMANDS_MAX], []
+            self._forward_one(0, self._forwarded_one)
+        elif isinstance(result, Unavailable) and self._executor.remote.committable(commands) < len(commands):
+            self._forward(commands)  # the attempt has fetched a newer shard map
         else:
-            self._finish(result if isinstance(result, list) else [result] * len(self._commands))
+            self._finish(result if isinstance(result, list) else [result] * len(commands))
 
-    def _forward_one(self, position: int) -> None:
+    def _forwarded_one(self, position: int, result: Any) -> None:
+        self._results.append(result)
+        if position + 1 == len(self._commands) or ends_pipeline(result):
+            self._finish(self._results)
+        else:
+            self._forward_one(position + 1, self._forwarded_one)
+
+    def _forward_one(self, position: int, deliver: Deliver) -> None:
         command, executor = self._commands[position], self._executor
         try:
             executor.check_slot(command.keys, command.follower_ok)
             plan = None if command.spec.plan is None else command.spec.plan(command.args)
         except Refusal as refusal:
-            asyncio.get_running_loop().call_soon(self._on_result, position, refusal.with_traceback(None))
+            asyncio.get_running_loop().call_soon(deliver, position, refusal.with_traceback(None))
             return
         remote, write = executor.remote, command.take_write()
         if write is not None:
-            remote.start(remote.write(write), self._timeout, self._on_result, position)
+            remote.start(remote.write(write), self._timeout, deliver, position)
         elif plan is not None and not command.spec.may_write:
-            remote.start(remote.query(command.keys[0], plan), self._timeout, self._on_result, position)
+            remote.start(remote.query(command.keys[0], plan), self._timeout, deliver, position)
         elif command.spec.is_get:
-            remote.start(remote.value(command.keys[0]), self._timeout, self._on_result, position)
+            remote.start(remote.value(command.keys[0]), self._timeout, deliver, position)
         else:
-            executor.submit([CommandJob(command, False, self._timeout, self._on_result, position)])
+            executor.submit([CommandJob(command, False, self._timeout, deliver, position)])

@@ -18,13 +18,16 @@ from raftkv.client.ranges.scan import Tally, key_range
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
 from raftkv.daemons.redis.execution.cursors import Cursors, ScanPosition
-from raftkv.daemons.redis.wire.errors import Transient, refusal_of
+from raftkv.daemons.redis.execution.databases import PREFIXES
+from raftkv.daemons.redis.wire.errors import Failure, Transient, refusal_of
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
 from raftkv.machines.collections.operations import STRING, TYPE_NAMES
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.rows import prefix_end
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
 
 PAGES_MAX = 64
@@ -39,8 +42,6 @@ AHEAD_MAX = 256
 others are likely to be so, too."""
 KEYS_BYTES_MAX = 16 * 1024 * 1024
 """How many bytes of keys KEYS may answer with."""
-RANDOM_AMONG = 100
-"""Among how many keys RANDOMKEY picks one."""
 
 _TOO_MANY = f"ERR there are more than {KEYS_MAX} keys to examine; use SCAN"
 
@@ -67,8 +68,19 @@ class Scope(NamedTuple):
     def hides(self, key: bytes) -> bool:
         return bool(self.hidden) and key.startswith(self.hidden)
 
+    def ranges(self, name: bytes = b"", after: bytes | None = None) -> list[KeyRange]:
+        """Return the ranges of the keys whose names begin with `name`, ascending. `after` has the prefix."""
+        start = self.start(name)
+        if not self.hidden or not self.hidden.startswith(start):
+            return [] if self.hides(start) else [key_range(start, after=after)]
+        return [key_range(start, end=self.hidden, after=after), key_range(start, prefix_end(self.hidden), after=after)]
+
 
 EVERYTHING = Scope()
+
+
+def scope_of(database: int) -> Scope:
+    return Scope(PREFIXES[database], b"" if database else DATABASES_PREFIX)
 
 
 class Scanner:
@@ -76,6 +88,9 @@ class Scanner:
 
     Commands wait up to `timeout_s` for a leader, and for shards to stop migrating.
     """
+
+    random_among = 100
+    """Among how many keys RANDOMKEY picks one."""
 
     def __init__(
         self, kv: RaftKV, rng: random.Random, here: ShardsHere | None, cursors: Cursors, timeout_s: float
@@ -87,6 +102,18 @@ class Scanner:
         self.cursors = cursors
         self._rounds: dict[Scope, ScanPosition | None] = {}
         """Where the next RANDOMKEY of each database goes on."""
+
+    async def read(self, database: int, args: Request) -> Any:
+        """Execute KEYS, SCAN, DBSIZE or RANDOMKEY. Raise Refusal or a RaftKVError."""
+        scope = scope_of(database)
+        match args[0].lower():
+            case b"keys":
+                return await self.keys(args[1], scope)
+            case b"scan":
+                return await self.scan(args, scope)
+            case b"dbsize":
+                return await self.count(scope)
+        return await self.random_key(scope)
 
     async def scan(self, args: Request, scope: Scope = EVERYTHING) -> list[object]:
         """Execute a SCAN, and return [the next cursor, the keys found]. Raise Refusal or a RaftKVError."""
@@ -102,7 +129,7 @@ class Scanner:
         """Execute RANDOMKEY: take the next step of a scan that wraps around, and pick one of its keys."""
         for place in (self._rounds.get(scope), ScanPosition()):
             while place is not None:
-                behind, found = await self._step(scope, place, Glob(b"*"), RANDOM_AMONG)
+                behind, found = await self._step(scope, place, Glob(b"*"), self.random_among)
                 place = self._rounds[scope] = behind if behind.left else None
                 if found:
                     return self._rng.choice(found)
@@ -125,15 +152,13 @@ class Scanner:
 
         return await self._of_one_moment(matching)
 
-    async def count(self, scope: Scope, tally: Tally) -> int:
-        """Have the groups count the keys. `tally` has the number so far. Raise Refusal or a RaftKVError."""
-        ranges = [key_range(scope.prefix, end=scope.hidden or None)]
-        if scope.hidden:
-            ranges.append(key_range(scope.prefix, start=prefix_end(scope.hidden)))
+    async def count(self, scope: Scope) -> int:
+        """Execute DBSIZE: have the groups count the keys. Raise Refusal or a RaftKVError."""
 
         async def counted(shards: int) -> int:
-            tally.total, only = 0, None if self._here is None else set(_lowest(shards, SHARDS_MAX))
-            await gather_ordered([self._kv._scanner(keys, keys_only=True).count(tally, only) for keys in ranges], 2)
+            tally, only = Tally(None), None if self._here is None else set(_lowest(shards, SHARDS_MAX))
+            counts = [self._kv._scanner(keys, keys_only=True).count(tally, only) for keys in scope.ranges()]
+            await gather_ordered(counts, len(counts))
             return tally.total
 
         return await self._of_one_moment(counted)
@@ -149,7 +174,7 @@ class Scanner:
             )
             await gather_ordered(clearing, AHEAD_MAX)
         except RaftKVError as error:
-            raise Refusal(f"ERR the flush failed; some shards may have been emptied ({refusal_of(error)})") from None
+            raise Failure(f"ERR the flush failed; some shards may have been emptied ({refusal_of(error)})") from None
         return OK
 
     async def shards(self) -> int:
@@ -170,23 +195,29 @@ class Scanner:
         self, scope: Scope, place: ScanPosition, glob: Glob, count: int, kind: bytes | None = None
     ) -> tuple[ScanPosition, Request]:
         """Look at about `count` keys. Return where to go on, and the names that match and have the type `kind`."""
-        place = await self._with_shards_here(place)
-        found: list[bytes] = []
-        requests = 0
-        ahead: dict[int, Any] = {}
-        is_sparse = False
-        while count > 0 and place.left and requests < PAGES_MAX:
-            if is_sparse and not ahead and place.after is None:
-                ahead = await self._first_pages(scope, place, glob.prefix, count)
-                requests += 1
-            requests += place.next_shard() not in ahead
-            place, page = await self._next_page(scope, place, glob.prefix, count, ahead)
-            is_sparse = not page
-            count -= len(page)
-            found += [key for key, value in page if kind in (None, _type_of(value)) and await _matches(glob, key)]
+        place, pairs = await self._look_at(scope, await self._with_shards_here(place), glob.prefix, count)
+        found = [key for key, value in pairs if kind in (None, _type_of(value)) and await _matches(glob, key)]
         if not place.left:  # the SCAN is over, unless another shard has come meanwhile
             place = await self._with_shards_here(place)
         return place, found
+
+    async def _look_at(
+        self, scope: Scope, place: ScanPosition, prefix: bytes, count: int
+    ) -> tuple[ScanPosition, list[Pair]]:
+        """Return the position behind the next `count` keys or so whose names begin with `prefix`, and their pairs."""
+        pairs: list[Pair] = []
+        requests = 0
+        ahead: dict[int, Any] = {}
+        is_sparse = False
+        while len(pairs) < count and place.left and requests < PAGES_MAX:
+            if is_sparse and not ahead and place.after is None and place.floor is None:
+                ahead = await self._first_pages(scope, place, prefix, count - len(pairs))
+                requests += 1
+            requests += place.next_shard() not in ahead
+            place, page = await self._next_page(scope, place, prefix, count - len(pairs), ahead)
+            is_sparse = not page
+            pairs += page
+        return place, pairs
 
     async def _first_pages(self, scope: Scope, place: ScanPosition, prefix: bytes, limit: int) -> dict[int, Any]:
         shards = _lowest(place.left, AHEAD_MAX)
@@ -196,9 +227,9 @@ class Scanner:
         self, scope: Scope, place: ScanPosition, prefix: bytes, limit: int, ahead: dict[int, Any]
     ) -> tuple[ScanPosition, list[Pair]]:
         """Return the position behind the next page, and that page. It is taken from `ahead` if it is there."""
-        shard = place.next_shard()
+        shard, behind = place.next_shard(), [key for key in (place.after, place.floor) if key is not None]
         page, after = ahead.pop(shard, None) or await self._kv.scan_shard(
-            shard, scope.start(prefix), after=place.after, limit=limit, keys_only=True
+            shard, scope.start(prefix), after=max(behind, default=None), limit=limit, keys_only=True
         )
         if after is not None and scope.hides(after):
             after = max(after, scope.hidden + b"\xff")
@@ -210,7 +241,8 @@ class Scanner:
         since the last step of the SCAN."""
         if self._here is not None:
             serving, leaving = await self._here(self._timeout_s)
-            return place._replace(wanted=place.wanted | serving | leaving)
+            has_come = (serving | leaving) & ~place.wanted
+            return place._replace(wanted=place.wanted | has_come, floor=None) if has_come else place
         return place if place.wanted else place._replace(wanted=(1 << await self._kv.shard_count()) - 1)
 
     async def _of_one_moment(self, look: Callable[[int], Awaitable[T]]) -> T:

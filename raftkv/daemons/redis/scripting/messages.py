@@ -1,7 +1,8 @@
 """The protocol between a daemon and its worker. Each message is a length-prefixed pickle.
 
 The daemon sends an `Assignment`. The worker may send any number of notifications (`Began`, `Logged`) and blocking
-requests (`Read`, `ReadPages`, `Claim`, `Ask`, `Lacks`, `MayGuess`). Its last message is `Done`, `Guessed` or `Failed`.
+requests (`Read`, `ReadPages`, `ListKeys`, `Claim`, `Ask`, `Lacks`, `MayGuess`). Its last message is `Done`, `Guessed`
+or `Failed`.
 """
 
 from __future__ import annotations
@@ -84,6 +85,13 @@ class ReadPages(NamedTuple):
     numbers: list[int]
 
 
+class ListKeys(NamedTuple):
+    """Asks for the reply to KEYS, SCAN, DBSIZE or RANDOMKEY. The answer is [reply], or None if the run is abandoned."""
+
+    database: int
+    args: Request
+
+
 class Claim(NamedTuple):
     """Asks, in cluster mode, whether this daemon serves all of these keys."""
 
@@ -91,7 +99,7 @@ class Claim(NamedTuple):
 
 
 class Ask(NamedTuple):
-    """Asks for the reply to a command that only the daemon can execute, such as KEYS, for the job at `position`."""
+    """Asks for the reply to a command that only the daemon can execute, such as INFO, for the job at `position`."""
 
     position: int
     database: int

@@ -29,6 +29,7 @@ from raftkv.daemons.redis.scripting.messages import (
     Failed,
     Guessed,
     Lacks,
+    ListKeys,
     Logged,
     MayGuess,
     Read,
@@ -81,7 +82,7 @@ class Run:
     is_killed: bool = False
     stalled_at: Read | None = None
     error: RaftKVError | None = None
-    """Why keys or pages could not be read. The run was abandoned, which keeps the worker usable.
+    """Why keys, pages or ranges could not be read. The run was abandoned, which keeps the worker usable.
 
     A new worker takes so long to start that the next jobs would miss their deadlines too."""
 
@@ -237,7 +238,7 @@ class Runner:
         finally:
             effort.running_s -= max(0.0, self._loop.time() - began_s - STALL_S)
 
-    async def _serve(self, run: Run, message: Logged | Read | ReadPages | Claim | MayGuess) -> None:
+    async def _serve(self, run: Run, message: Logged | Read | ReadPages | ListKeys | Claim | MayGuess) -> None:
         match message:
             case Logged(level, text):
                 if not run.is_dry:
@@ -266,5 +267,11 @@ class Runner:
                 pages = await self._awaited(run, run.attempt.source.read_pages(key, version, numbers))
                 run.count_bytes(sum(map(len, pages.values())))
                 run.worker.send(pages)
+            case ListKeys(database, args):
+                try:
+                    reply = await self._awaited(run, run.attempt.source.list_keys(database, args))
+                except Refusal as refusal:
+                    reply = Refusal(str(refusal))  # a subclass may not be picklable
+                run.worker.send([reply])
             case Claim(keys):
                 run.worker.send(self._serves is None or all(map(self._serves, keys)))

@@ -35,6 +35,26 @@ class Transient(Refusal):
     """The gateway's own error reply for a command that had no effect, and that failed due to the cluster's state."""
 
 
+class Failure(Refusal):
+    """A final error reply for a command that the cluster's state has made fail, and that may have had an effect."""
+
+
+def ends_pipeline(result: Any) -> bool:
+    """Whether the commands behind one with this result must not run, because they would overtake it or its retry.
+
+    A low disk is no such reason: the pops and deletions behind a refused write are what frees space.
+    """
+    if isinstance(result, RaftKVError):
+        has_failed = not result.definite or is_transient(result)
+    else:
+        has_failed = isinstance(result, Transient | Failure)
+    return has_failed and RESERVED_FOR_DELETIONS not in str(result)
+
+
+def behind_a_failure() -> Transient:
+    return Transient("TRYAGAIN the command was not executed, because an earlier command of its pipeline failed")
+
+
 def can_forward(result: Any) -> bool:
     """Whether `result` is an error that had no effect, and that another daemon or a later retry may avoid."""
     return isinstance(result, RaftKVError) and result.definite and not isinstance(result, errors.Busy | errors.TooLarge)
@@ -103,7 +123,7 @@ def like_a_restart(error: RaftKVError | Transient) -> Any:
         refusal = refusal_of(error)  # a BadRequest may come from a group that is being upgraded
     else:
         return refusal_of(error) if error.definite else DISCONNECT
-    return Refusal(f"{_RETRY_IT} ({refusal})")
+    return Failure(f"{_RETRY_IT} ({refusal})")
 
 
 def within_a_pipeline(refusal: Refusal) -> Refusal:

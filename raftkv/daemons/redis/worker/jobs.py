@@ -30,6 +30,7 @@ from raftkv.daemons.redis.scripting.messages import (
     Effect,
     Guessed,
     Lacks,
+    ListKeys,
     MayGuess,
     Program,
     Read,
@@ -294,7 +295,13 @@ class Execution:
 
     def _scan(self, name: str, args: Request) -> Any:
         """Return the reply to KEYS, SCAN, DBSIZE or RANDOMKEY, with what the batch has written so far."""
-        reply = self._of_daemon(args)
+        self._end_dry_run()
+        answer = self._ask(ListKeys(self._session.database, args))
+        if answer is None:
+            raise Abandoned
+        (reply,) = answer
+        if isinstance(reply, Refusal):
+            raise reply
         view = self._view
         written = {key: bare for key in view.written if (bare := self._name_of(key)) is not None}
         view.inspected += written
