@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import clients, pubsub, scans, scripts
+from raftkv.daemons.redis.commands import server as server_commands
 from raftkv.daemons.redis.connection import RedisConnection
 from raftkv.daemons.redis.execution import cursors
-from raftkv.daemons.redis.execution.command import Kind
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.gateway import Gateway
 from raftkv.daemons.redis.permissions import Forbidden
@@ -49,6 +49,7 @@ LACKS_MAX = 1_024
 
 _BROADCASTS = {
     b"client": clients.answer_here,
+    b"config": server_commands.answer_here,
     b"pubsub": pubsub.answer_here,
     b"script": scripts.answer_here,
     cursors.QUESTION: scans.answer_here,

@@ -13,9 +13,11 @@ from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.wire import globs
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.users import ADMIN, CHANNEL, READ, Mode
+from raftkv.sim.workloads.redis_user import Gateways
 from tests.daemons.redis.auth_rig import AuthRig, Client
 from tests.daemons.redis.notification_rig import SCOPE, Node, idle
 from tests.daemons.redis.rig import RedisRig, on_a_leader
+from tests.daemons.redis.simulated import GatewayRig
 
 SETS = "__keyevent@0__:set"
 
@@ -224,3 +226,13 @@ def test_long_patterns_are_parsed_one_per_iteration_and_subscribed_atomically(
         assert len(rig.gateway.bus.subscriptions._globs) == 4 * is_valid
 
     on_a_leader(script)
+
+
+@pytest.mark.long
+def test_config_set_enables_notifications_at_every_daemon() -> None:
+    with GatewayRig() as rig:
+        clerk = rig.clerk()
+        subscriber = Gateways(lambda: rig.cluster.serving_groups[1].hosts, clerk.rng, 60)
+        clerk.do(subscriber.ask(b"SUBSCRIBE", b"__keyevent@0__:set"))
+        assert rig.call("CONFIG SET notify-keyspace-events E$", "SET k 1", gid=1) == [b"OK", b"OK"]
+        rig.wait_until(lambda: list(subscriber.client.messages) == [b"k"], "the notification")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import struct
 from typing import TYPE_CHECKING, Any, Final
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
 LIKE_REDIS: Final = "7.0.15"
 """The release of Redis whose commands and texts this gateway follows. Clients ask for it to see what they may use."""
+SHARED_FLAGS_LEVEL: Final = 6
+"""From this cluster version on, daemons tell each other of a CONFIG SET of `notify-keyspace-events`."""
+WATCH_POLL_S: Final = 0.02
 NO_CLUSTER: Final = "ERR This instance has cluster support disabled"
 _RANGES: Final = {
     b"maxclients": (1, CONNECTIONS_MAX),
@@ -141,19 +145,35 @@ def config(gateway: Gateway, session: Session, args: Request) -> Any:
             wanted = [Glob(pattern.lower()) for pattern in args[2:]]
             return {name: value for name, value in _settings(gateway).items() if any(g.matches(name) for g in wanted)}
         case b"SET":
-            _set(gateway, args[2:])
-            if gateway.notifications.is_starting:
-                return _ok_when_watching(gateway)
+            if _set(gateway, args[2:]):
+                return _notify_everywhere(gateway, gateway.notifications.flags)
         case b"RESETSTAT":
             gateway.connections_received = gateway.commands_processed = gateway.connections_rejected = 0
     return OK
 
 
-async def _ok_when_watching(gateway: Gateway) -> Status:
-    """If the watch can't start, its subscribers are closed. The setting applies either way."""
+async def _notify_everywhere(gateway: Gateway, flags: str) -> Status:
+    """Pass the flags to all daemons, because a load balancer may send the subscriber to any. Wait for their watches.
+
+    If a watch can't start, its subscribers are closed. The setting applies either way.
+    """
+    question = [b"config", b"set", flags.encode()]
+    while gateway.machine.level >= SHARED_FLAGS_LEVEL:
+        are_starting, _ = await gateway.broadcast(question)
+        if not any(are_starting[1:]):
+            break
+        question = [b"config", b"get"]
+        await asyncio.sleep(WATCH_POLL_S)
     while gateway.notifications.is_starting:
         await gateway.notifications.start()
     return OK
+
+
+def answer_here(gateway: Gateway, args: Request) -> bool:
+    """Do this daemon's part of a CONFIG SET of `notify-keyspace-events`. Return whether its watch is still starting."""
+    if len(args) > 2:
+        gateway.notifications.configure(normalised_event_flags(args[2].decode("latin-1")) or "")
+    return gateway.notifications.is_starting
 
 
 def _settings(gateway: Gateway) -> dict[bytes, bytes]:
@@ -174,8 +194,11 @@ def _settings(gateway: Gateway) -> dict[bytes, bytes]:
     }
 
 
-def _set(gateway: Gateway, words: Request) -> None:
-    """Apply all of these settings, or raise Refusal. Most can only be set to their current value."""
+def _set(gateway: Gateway, words: Request) -> bool:
+    """Apply all of these settings, or raise Refusal. Return whether `notify-keyspace-events` is among them.
+
+    Most can only be set to their current value.
+    """
     if len(words) % 2:
         raise Refusal(SYNTAX)
     settings = _settings(gateway)
@@ -203,6 +226,7 @@ def _set(gateway: Gateway, words: Request) -> None:
     gateway.slow_log.resize(records_max)
     if flags is not None:
         gateway.notifications.configure(flags)
+    return flags is not None
 
 
 def cluster(gateway: Gateway, session: Session, args: Request) -> Any:
