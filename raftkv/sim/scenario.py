@@ -82,6 +82,8 @@ class WorkPlan:
     """Share of the client processes whose plain operations go through the Redis gateway."""
     messages: bool = False
     """Whether clients also publish, subscribe, flush and scan at the gateway. `redis` must not be 0 then."""
+    pipeline_users: int = 0
+    """How many users of each client process check the order of Redis pipelines. `redis` must not be 0 then."""
     scans: float = 0.01
     """Share of the operations that are scans; each counts as a read of every key that it covers."""
     mix: dict[str, float] = field(

@@ -4,21 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
 
 from raftkv.client.transactions import Transaction
+from raftkv.daemons.redis.execution.command import Command as RedisCommand
 from raftkv.daemons.redis.execution.cursors import Cursors, ScanPosition
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.local import LocalStore
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.execution.router import Route, Runs
+from raftkv.daemons.redis.execution.scanning import Scanner
 from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Set
+from raftkv.machines.commands.keys import Set, WriteRun
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.results import CODE, LOCKED, Result
 from raftkv.sim.scenario import load
+from raftkv.storage.engine import Overlay
+from tests.patching import Patch
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation
 from tests.sim.txn_ablations import WRONG
 
@@ -39,8 +47,8 @@ def reading_script_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A script that writes nothing is answered at once, though it has read its keys at several instants."""
     run_in = RemoteStore._run_in
 
-    async def trusting(self: RemoteStore, batch: Batch, txn: Transaction) -> None:
-        await run_in(self, batch, txn)
+    async def trusting(self: RemoteStore, batch: Batch, txn: Transaction, snapshot: Scanner | None = None) -> None:
+        await run_in(self, batch, txn, snapshot)
         if isinstance(batch.first, WorkerJob) and not txn.writes:
             txn.forget(txn.keys)
 
@@ -66,6 +74,48 @@ def cursors_are_not_fetched(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Cursors, "resolve", resolve)
 
 
+def run_is_split(route: Route) -> Patch:
+    """The commands of a run with this route all start at once, and each is retried separately."""
+
+    def apply(patch: pytest.MonkeyPatch) -> None:
+        start = Runs.start
+
+        def ended(runs: Runs, position: int, _: None, results: list[Any]) -> None:
+            runs._result(position, *results)
+
+        def start_all(self: Runs, taken: Route, commands: list[RedisCommand]) -> None:
+            if taken is not route or len(commands) == 1:
+                return start(self, taken, commands)
+            self._expect(len(commands))
+            for position, command in enumerate(commands):
+                alone = Runs(self._executor, self._timeout, partial(ended, self, position))
+                start(alone, taken, [command])
+
+        patch.setattr(Runs, "start", start_all)
+
+    return apply
+
+
+def locked_step_is_skipped(patch: pytest.MonkeyPatch) -> None:
+    """A `WriteRun` applies its other steps although one key is locked, and the gateway retries the run."""
+    write_run = KvMachine._write_run
+
+    def skipping(self: KvMachine, view: Overlay, run: WriteRun) -> Result:
+        result = write_run(self, view, run)
+        for step in run.steps if result[CODE] == LOCKED else ():
+            write_run(self, view, WriteRun([step]))
+        return result
+
+    patch.setattr(KvMachine, "_write_run", skipping)
+
+
+def listings_are_not_validated(patch: pytest.MonkeyPatch) -> None:
+    """A script's KEYS reads outside of its transaction."""
+    patch.setattr(RemoteStore, "_lister", lambda self, batch, txn, scanner: self._scanner.read)
+
+
+PIPELINES = replace(load("pipelines"), virtual_seconds=8, faults_min=0, operations_min=0)
+OUT_OF_ORDER = ("CommandsKeepTheirOrder",)
 SCRIPTS = load("scripts")
 HOT = replace(
     SCRIPTS,
@@ -75,6 +125,11 @@ HOT = replace(
 )
 
 REDIS_ABLATIONS = {
+    "pipelined SETs are retried separately": Ablation(run_is_split(Route.WRITE), PIPELINES, OUT_OF_ORDER, 10),
+    "pipelined INCRs wait in separate queues": Ablation(run_is_split(Route.UPDATE), PIPELINES, OUT_OF_ORDER, 10),
+    "pipelined commands are forwarded concurrently": Ablation(run_is_split(Route.FORWARD), PIPELINES, OUT_OF_ORDER, 10),
+    "a run continues behind a locked key": Ablation(locked_step_is_skipped, PIPELINES, OUT_OF_ORDER, 10),
+    "a script's KEYS is not isolated": Ablation(listings_are_not_validated, PIPELINES, ("ListingsAreIsolated",), 10),
     "Redis SET proposed twice": Ablation(set_sent_again, load("redis"), NOT_LINEARIZABLE, 10),
     "read-only script not validated": Ablation(reading_script_not_checked, HOT, WRONG, 10),
     "single-key script writes unconditionally": Ablation(one_key_written_blindly, HOT, WRONG, 10),

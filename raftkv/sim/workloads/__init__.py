@@ -6,6 +6,7 @@ users             clients that read and write single keys through the SDK
 redis_user        a client that does so through the Redis gateway
 script_user       a Redis client that runs scripts
 gateway_workload  Pub/Sub and flushes at the Redis gateway
+pipeline_workload the order of a Redis connection's commands
 txn_workload      transactions
 expiry_workload   keys that expire
 counter_workload  increments

@@ -10,6 +10,7 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 from raftkv.client.kv import RaftKV
@@ -21,6 +22,7 @@ from raftkv.sim.workloads.counter_workload import CounterRecorder, CounterUser
 from raftkv.sim.workloads.expiry_workload import ExpiryRecorder, ExpiryUser
 from raftkv.sim.workloads.gateway_workload import GatewayUsers
 from raftkv.sim.workloads.multi_get_workload import MultiGetUser
+from raftkv.sim.workloads.pipeline_workload import PipelineUser
 from raftkv.sim.workloads.range_workload import RangeUser
 from raftkv.sim.workloads.redis_user import Gateways, RedisUser
 from raftkv.sim.workloads.script_user import ScriptUser
@@ -139,6 +141,11 @@ class Workload:
         for kind in [kind for kind, count in counts.items() for _ in range(count)]:
             own = random.Random(rng.getrandbits(64))
             users.append(loop.create_task(self._transact(kind(process.host, kv, self.transactions, own), own)))
+        for _ in range(self.plan.pipeline_users):
+            own = random.Random(rng.getrandbits(64))
+            connection = partial(self._gateways_of, number, own)
+            sender = PipelineUser(kv, connection, self.recorder.probes, self.transactions.violate, own)
+            users.append(loop.create_task(self._transact(sender, own)))
         if self.plan.messages:
             others = self._gateway_users
             for work in (others.subscribe, others.publish) if number else (others.subscribe, others.flush, others.scan):
@@ -163,7 +170,7 @@ class Workload:
                 await user.act(rng.choice(keys))
             await asyncio.sleep(rng.expovariate(1 / self._think_s))
 
-    async def _transact(self, user: TxnUser | ScriptUser, rng: random.Random) -> None:
+    async def _transact(self, user: TxnUser | ScriptUser | PipelineUser, rng: random.Random) -> None:
         think_s = draw(rng, self.transactions.plan.think_s)
         while not self.stopping:
             await user.act()
