@@ -101,6 +101,7 @@ class Restoring:
         self._client = client
         self._map = shard_map
         self._restore = restore
+        self._held: list[tuple[int, Saved]] | None = None
         self._was_begun = bool(restore.mark)
         self.mark = Mark(*msgpack.unpackb(restore.mark)) if restore.mark else Mark()
 
@@ -132,6 +133,8 @@ class Restoring:
         """Store the backup's `pairs`, which are those from `mark` on, each with its shard in the backup."""
         loop = asyncio.get_running_loop()
         marked_s = loop.time()
+        if self.mark.age_ms is not None and not self._was_begun:
+            pairs = self._holding(pairs)
         batches = _batches(pairs, self.mark, throttle.step_bytes(BATCH_BYTES))
         async with aclosing(self._store_all(batches, throttle)) as marks:
             async for self.mark in marks:
@@ -153,7 +156,7 @@ class Restoring:
         """
         if (begun_ms := self.mark.age_ms) is None:
             return
-        loop, held = asyncio.get_running_loop(), await _expiring(pairs())
+        loop, held = asyncio.get_running_loop(), self._held
         lead_s, age_ms = 0.0, max(begun_ms, ttls.age_ms())
         # No command removes a key, so an expired one that may be stored already gets the shortest TTL instead.
         absent_ms = begun_ms if self._was_begun else age_ms
@@ -174,6 +177,18 @@ class Restoring:
         """Tell the controllers that all pairs are there. The groups then open by themselves."""
         if not await self._client.end_restore(self._restore.number, is_complete=True):
             raise BackupError("another client has cancelled the restore")
+
+    def _holding(self, pairs: Iterable[tuple[int, Saved]]) -> Iterator[tuple[int, Saved]]:
+        """Yield all pairs of the backup, and keep the expiring ones in `_held` unless they take too much memory."""
+        held, size_bytes = [], 0
+        for each in pairs:
+            _, pair = each
+            if pair.left_ms and size_bytes <= HELD_BYTES_MAX:
+                held.append(each)
+                size_bytes += len(pair.key) + len(pair.value) + PAIR_BYTES
+            yield each
+        if size_bytes <= HELD_BYTES_MAX:
+            self._held = held
 
     async def _store_all(self, batches: Iterable[_Batch], throttle: Throttle) -> AsyncGenerator[Mark]:
         """Store several batches at a time. Yield the mark of each once it and all before it are stored."""
@@ -272,20 +287,6 @@ def _batches(pairs: Iterable[tuple[int, Saved | Piece | None]], begun: Mark, bat
             batch, size_bytes, length = [], 0, 0
     if length:
         yield _Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
-
-
-async def _expiring(pairs: Iterable[tuple[int, Saved]]) -> list[tuple[int, Saved]] | None:
-    """Return the pairs that expire, or None if they would take too much memory."""
-    held, size_bytes = [], 0
-    for number, (shard, pair) in enumerate(pairs):
-        if pair.left_ms:
-            held.append((shard, pair))
-            size_bytes += len(pair.key) + len(pair.value) + PAIR_BYTES
-            if size_bytes > HELD_BYTES_MAX:
-                return None
-        if number % BATCH_PAIRS == 0:
-            await asyncio.sleep(0)
-    return held
 
 
 def _retimed(
