@@ -195,7 +195,7 @@ def test_without_credentials_only_the_metadata_service_is_asked(proxy, url, monk
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     proxy.rule = lambda _: error(404, "")
     ran = run("raftkv-ctl", "backups", url, AWS_METADATA_ENDPOINT=proxy.environment["AWS_ENDPOINT_URL"])
-    assert ran.code == 1 and "no credentials were found" in ran.err and "set AWS_ACCESS_KEY_ID" in ran.err, ran
+    assert ran.code == 1 and "has no credentials" in ran.err and "set AWS_ACCESS_KEY_ID" in ran.err, ran
     assert {path for _, path, _ in proxy.requests} == {"/latest/api/token"}
 
 

@@ -25,7 +25,7 @@ def cluster(tmp_path):
 def test_imports_and_restores_are_undone_after_a_migration_and_a_crash(cluster, tmp_path):
     source, backup = tmp_path / "tree.tsv", str(tmp_path / "backup")
     source.write_text("01\timported\nnew\timported\n")
-    imported = ("import", str(source), "--prefix", "a/")
+    imported = ("import", str(source), "--prefix", "a/", "--overwrite")
     with cluster.client() as kv, cluster.admin() as admin:
         kv.retain("a/", 3_600)
         kv.put_many(dict.fromkeys(TREE, b"backed up"))
