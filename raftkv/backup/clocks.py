@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from statistics import median_high
+from typing import cast
 
 from raftkv.backup.at_rest import Saved
 from raftkv.backup.errors import BackupError
@@ -16,6 +17,7 @@ from raftkv.backup.manifest import Manifest, utc_text
 from raftkv.backup.requests import BackupClient
 from raftkv.client.tasks import gather_ordered
 from raftkv.protocol.errors import RaftKVError, Unavailable
+from raftkv.protocol.replies.status import HealthReply
 from raftkv.protocol.runtime.wall_clock import wall_clock
 
 GAP_MS = 1 << 30
@@ -53,7 +55,7 @@ async def read_clock(client: BackupClient, addresses: Iterable[str] = ()) -> Clo
     async def ask(address: str) -> bool:
         try:
             async with asyncio.timeout(client.timeout_s * TIMEOUT_SHARE):
-                health = await client.health_of(address)
+                health = cast("HealthReply", await client.health_of(address))
         except (RaftKVError, TimeoutError):
             return False
         if "unix_ms" in health:

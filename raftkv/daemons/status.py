@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
@@ -41,6 +42,7 @@ class StatusReporter:
     logins: Logins
     pid: int
     started_s: float
+    unix_time: Callable[[], float] = field(default_factory=wall_clock)
 
     def report(self, replica: Replica | None, checks: list[Check], of_role: RoleStatus, now_s: float) -> StatusReply:
         options, store, peers = self.options, self.store, self.peers
@@ -59,7 +61,7 @@ class StatusReporter:
             "levels": list(store.release.first),
             "pid": self.pid,
             "uptime_s": now_s - self.started_s,
-            "unix_ms": int(wall_clock()() * 1000),
+            "unix_ms": int(self.unix_time() * 1000),
             "cluster_id": identity.cluster_id.hex(),
             "store_id": identity.store_id.hex(),
             "members": _addresses_by_id(options, replica, peers),

@@ -194,9 +194,13 @@ def test_without_credentials_only_the_metadata_service_is_asked(proxy, url, monk
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     proxy.rule = lambda _: error(404, "")
-    ran = run("raftkv-ctl", "backups", url, AWS_METADATA_ENDPOINT=proxy.environment["AWS_ENDPOINT_URL"])
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "false")
+    ran = run("raftkv-ctl", "backups", url, AWS_EC2_METADATA_SERVICE_ENDPOINT=proxy.environment["AWS_ENDPOINT_URL"])
     assert ran.code == 1 and "has no credentials" in ran.err and "set AWS_ACCESS_KEY_ID" in ran.err, ran
-    assert {path for _, path, _ in proxy.requests} == {"/latest/api/token"}
+    assert {path for _, path, _ in proxy.requests} == {
+        "/latest/api/token",
+        "/latest/meta-data/iam/security-credentials/",
+    }
 
 
 def test_the_interpreter_is_not_shut_down_under_the_threads_of_the_library(url):

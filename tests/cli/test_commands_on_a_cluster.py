@@ -155,7 +155,10 @@ def test_the_shell(shared_cluster: Cluster, tmp_path: Path) -> None:
         ("GET shell", "a b"),
         ("get shell-missing", "(nil)"),
         ("frobnicate", "unknown command frobnicate; `help` lists the commands"),
-        ("get", "Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot] [--no-atomic] [--at-version N]"),
+        (
+            "get",
+            "Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot] [--no-atomic] [--at-version N]",
+        ),
         ('put "\\q"', 'column 6: unknown escape \\q; valid escapes are \\\\ \\" \\n \\r \\t \\0 \\xHH'),
         ('put escaped "\\x1b[31m"', "OK"),
         ("get escaped", "\\x1b[31m"),

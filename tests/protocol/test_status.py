@@ -106,8 +106,8 @@ def test_reply_that_differs_from_its_type_is_detected(changes: dict[str, Any]) -
         check([auth | changes], list[AuthStatus], set())
 
 
-def test_health_shows_only_identity_and_readiness_without_a_login() -> None:
-    assert PUBLIC_STATUS == ("role", "gid", "replica", "state", "leader", "admission", "not_ready", "level", "auth")
+def test_health_shows_only_identity_readiness_and_time_without_a_login() -> None:
+    assert " ".join(PUBLIC_STATUS) == "role gid replica state leader admission not_ready level auth unix_ms"
 
 
 def test_source_requests_status_only_through_the_typed_module() -> None:
@@ -123,6 +123,7 @@ def test_source_requests_status_only_through_the_typed_module() -> None:
         "raftkv/client/controllers.py",  # the public API
         "raftkv/client/sync.py",
         "raftkv/cli/daemon_health.py",  # casts the reply
+        "raftkv/backup/clocks.py",  # casts the reply
         "raftkv/sim/cluster.py",  # ignores the reply
     }
 

@@ -98,7 +98,7 @@ def test_users_lists_grants_in_each_format(cluster: Simulated) -> None:
     (shown,) = json.loads(cluster.ok("users Иван -o json"))["users"]
     assert shown["grants"][-1] == {"permissions": ["write"], "prefix": "", "db": 3}
     assert cluster.ctl("users nobody").code == 1
-    assert json.loads(cluster.ok('deny Иван write --db 3 -o json'))["changed"]
+    assert json.loads(cluster.ok("deny Иван write --db 3 -o json"))["changed"]
 
 
 @pytest.mark.parametrize(
