@@ -54,6 +54,15 @@ def test_another_value_stops_the_import_unless_it_overwrites(cli, blocking, othe
     assert cli("import f.jsonl --overwrite")[0] == 0 and (other.get("k"), other.ttl("k")) == (b"1", -1)
 
 
+def test_a_database_is_exported_imported_and_pruned(cli, blocking):
+    write({"key": "a", "value": "1"}, {"key": "b", "value": "2"})
+    blocking.put("a", "of database 0")
+    assert cli("import f.jsonl --db 2\n")[0] == cli("put c 3 --db 2\n")[0] == 0
+    assert cli("import f.jsonl --db 2 --prune --all --yes --trust-end\n")[0] == 0
+    assert cli("export --db 2 --after a --format tsv\n")[1] == "\\xffredis-db2:b\t2\n"
+    assert blocking.count() == 3
+
+
 def test_equal_keys_are_not_written_again(cli, blocking):
     write({"key": "a", "value": "1"}, {"key": "b", "value": "2"})
     version = blocking.put("a", "1")

@@ -35,7 +35,7 @@ def test_an_interrupted_import_resumes_and_loses_no_pair(shared_cluster: Cluster
     with shared_cluster.client() as kv, kv.transaction() as txn:
         txn.lock(b"pair:025000")  # so that the import can't finish before Ctrl-C
         environment = {"RAFTKV_CONTROLLERS": shared_cluster.addresses, "RAFTKV_TIMEOUT": str(HANG_S)}
-        screen = Screen("raftkv-kv", "import", "pairs.tsv", columns=200, cwd=tmp_path, **environment)
+        screen = Screen("raftkv-kv", "import", "pairs.tsv", "--format", "tsv", columns=200, cwd=tmp_path, **environment)
         bar = r"Import pairs.tsv [━╺╸ ]+ +[1-9]\d?% [\d,]+ pairs"
         screen.wait_for(lambda lines: lines and re.match(bar, lines[-1]))
         screen.child.sendintr()
@@ -55,7 +55,7 @@ def test_an_interrupted_import_resumes_and_loses_no_pair(shared_cluster: Cluster
     so_far = shared_cluster.kv("export", "--format", "jsonl")
     assert (so_far.code, so_far.err) == (0, "")
     assert int(found[1]) <= so_far.out.count(b"\n") < PAIRS
-    ran = shared_cluster.kv("import", str(source), "--from-line", found[2], "-o", "json")
+    ran = shared_cluster.kv("import", str(source), "--format", "tsv", "--from-line", found[2], "-o", "json")
     assert ran.code == 0, ran.err
     done = json.loads(ran.out)
     assert (done["pairs"], done["lines"]) == (PAIRS - int(found[1]), PAIRS)
