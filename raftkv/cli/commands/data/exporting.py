@@ -110,7 +110,7 @@ async def _from_reader(
         except (Denied, NotAuthenticated):
             raise
         except RaftKVError as error:
-            text = describe(error, controllers=session.settings.controllers)
+            text = describe(error, controllers=session.settings.controllers).removeprefix("snapshot: ")
             advice = "--no-snapshot exports without one, but may show half of a transaction"
             raise LocalFailure(f"{call}: can't take a snapshot: {text}; {advice}", exit_code_of(error)) from None
         async for line in await stack.enter_async_context(aclosing(_exported(session, call, kv, prefix, form, encode))):
