@@ -14,8 +14,7 @@ from raftkv.protocol.errors import BadRequest
 
 
 class _Omitted(bytes):
-    def __repr__(self) -> str:
-        return "OMITTED"
+    """An empty prefix that can be told from one that the caller passed."""
 
 
 OMITTED: Final[bytes] = _Omitted()
