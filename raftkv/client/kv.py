@@ -92,6 +92,7 @@ class RaftKV:
     `timedelta`.
     """
 
+    _any_replica = False
     _is_pinned = False
     """Whether all reads go to a snapshot."""
 
@@ -248,13 +249,13 @@ class RaftKV:
         """
         wanted = as_keys(keys)
         with self._cluster.span("get_many", keys=len(wanted)):
-            return await MultiGet(self._cluster, self._read, wanted, is_pinned=self._is_pinned).values(atomic)
+            return await self._multi_get(wanted).values(atomic)
 
     async def existing(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> set[bytes]:
         """Return the subset of `keys` that exist, whatever their types. This is atomic, as `get_many` is."""
         wanted = as_keys(keys)
         with self._cluster.span("existing", keys=len(wanted)):
-            return await MultiGet(self._cluster, self._read, wanted, is_pinned=self._is_pinned).existing(atomic)
+            return await self._multi_get(wanted).existing(atomic)
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
     async def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | timedelta | None = None) -> None: ...
@@ -795,6 +796,13 @@ class RaftKV:
         return cluster.caller.ask(
             call, lambda call: cluster.router.route(call, shard), request, decode, any_replica=self._any_replica
         )
+
+    def _multi_get(self, keys: list[bytes]) -> MultiGet:
+        at_leader = self
+        if self._any_replica:
+            at_leader = copy.copy(self)
+            at_leader._any_replica, at_leader._flags = False, self._flags & ~FOLLOWER_OK
+        return MultiGet(self._cluster, self._read, at_leader._read, keys, is_pinned=self._is_pinned)
 
     def _scanner(self, keys: KeyRange, keys_only: bool = False, is_typed: bool = False) -> Scanner:
         return Scanner(self._cluster, self._read, keys, keys_only=keys_only, is_typed=is_typed)

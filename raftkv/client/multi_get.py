@@ -62,9 +62,13 @@ def decode_entry(body: Any) -> Value | Absent:
 class MultiGet:
     """One call of `get_many` or `existing`, for distinct `keys`. With `is_pinned`, `read` goes to a snapshot."""
 
-    def __init__(self, cluster: Cluster, read: ReadAt, keys: list[bytes], *, is_pinned: bool) -> None:
+    def __init__(
+        self, cluster: Cluster, read: ReadAt, read_at_leader: ReadAt, keys: list[bytes], *, is_pinned: bool
+    ) -> None:
         self._cluster = cluster
         self._read = read
+        self._read_at_leader = read_at_leader
+        """For keys that may be locked. A follower often applies a key's next lock together with the release."""
         self._keys = keys
         self._is_pinned = is_pinned
         self._name, self._flags = "get", NO_FLAGS
@@ -149,14 +153,14 @@ class MultiGet:
     async def _fetch_from_snapshot(self, what: str) -> None:
         from raftkv.client.ranges.pins import pin
 
-        live, entries = self._read, dict[bytes, Value | Absent]()
+        live, entries = (self._read, self._read_at_leader), dict[bytes, Value | Absent]()
         try:
             pins = await pin(self._cluster)
             try:
-                self._read = pins.read
+                self._read = self._read_at_leader = pins.read
                 await self._fetch(self._keys, entries)
             finally:
-                self._read = live
+                self._read, self._read_at_leader = live
                 await pins.release()
         except (Unavailable, Busy, SnapshotLost) as error:
             problem = f"an atomic read of {what} needs a snapshot ({error.details.problem or error}); {NOT_ATOMIC}"
@@ -214,7 +218,7 @@ class MultiGet:
     async def _get(self, key: bytes) -> Value | Absent:
         request = Get(self._flags, shard_of(key, self._shards), key)
         try:
-            return await self._read(self._cluster.call(self._name, key), request, decode_entry)
+            return await self._read_at_leader(self._cluster.call(self._name, key), request, decode_entry)
         except WrongType as error:
             error.key = key
             raise
@@ -229,7 +233,7 @@ class MultiGet:
         from raftkv.client.txn.versions import current_versions
 
         new_call = partial(self._cluster.call, self._name)
-        versions = await current_versions(self._cluster, self._read, new_call, keys, self._shards)
+        versions = await current_versions(self._cluster, self._read_at_leader, new_call, keys, self._shards)
         return [versions[key] for key in keys]
 
 

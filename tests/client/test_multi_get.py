@@ -7,11 +7,12 @@ import pytest
 
 from raftkv.client import multi_get
 from raftkv.client.collections import Collections
+from raftkv.client.kv import RaftKV
 from raftkv.client.ranges import pins
 from raftkv.machines.collections.operations import LIST_PUSH
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Unavailable, WrongType
-from raftkv.protocol.requests.reads import Exists, Gets, KeysRead, Versions
+from raftkv.protocol.requests.reads import FOLLOWER_OK, Check, Exists, Get, Gets, KeysRead, Versions
 from tests.acceptance.kv_rig import Rig
 
 pytestmark = pytest.mark.long
@@ -104,6 +105,21 @@ def test_changes_in_one_group_need_no_snapshot(reader, method):
     reader.keep_writing(reader.a)
     assert reader.read(method, [reader.a, reader.b]) == {reader.a}
     assert not reader.sent["snapshot"]
+
+
+def test_a_client_of_followers_waits_for_locked_keys_at_the_leaders(reader, monkeypatch):
+    kv, sent, read = reader.writer.with_timeout(30), set(), RaftKV._read
+    kv._any_replica, kv._flags = True, FOLLOWER_OK
+
+    async def as_if_locked(client, call, request, decode):
+        reply = await read(client, call, request, decode)
+        sent.add((type(request), request.flags & FOLLOWER_OK))
+        return [] if type(request) in (Gets, Versions) else reply
+
+    reader.do(reader.writer.incr(reader.a))
+    monkeypatch.setattr(RaftKV, "_read", as_if_locked)
+    assert list(reader.do(kv.get_many([reader.a, reader.b]))) == [reader.a]
+    assert sent == {(Gets, FOLLOWER_OK), (Get, 0), (Versions, FOLLOWER_OK), (Check, 0)}
 
 
 @METHODS
