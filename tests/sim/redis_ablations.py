@@ -125,10 +125,10 @@ HOT = replace(
 )
 
 REDIS_ABLATIONS = {
-    "pipelined SETs are retried separately": Ablation(run_is_split(Route.WRITE), PIPELINES, OUT_OF_ORDER, 10),
-    "pipelined INCRs wait in separate queues": Ablation(run_is_split(Route.UPDATE), PIPELINES, OUT_OF_ORDER, 10),
-    "pipelined commands are forwarded concurrently": Ablation(run_is_split(Route.FORWARD), PIPELINES, OUT_OF_ORDER, 10),
-    "a run continues behind a locked key": Ablation(locked_step_is_skipped, PIPELINES, OUT_OF_ORDER, 10),
+    "pipelined SETs are retried separately": Ablation(run_is_split(Route.WRITE), PIPELINES, OUT_OF_ORDER, 20),
+    "pipelined INCRs wait in separate queues": Ablation(run_is_split(Route.UPDATE), PIPELINES, OUT_OF_ORDER, 20),
+    "pipelined commands are forwarded concurrently": Ablation(run_is_split(Route.FORWARD), PIPELINES, OUT_OF_ORDER, 20),
+    "a run continues behind a locked key": Ablation(locked_step_is_skipped, PIPELINES, OUT_OF_ORDER, 20),
     "a script's KEYS is not isolated": Ablation(listings_are_not_validated, PIPELINES, ("ListingsAreIsolated",), 10),
     "Redis SET proposed twice": Ablation(set_sent_again, load("redis"), NOT_LINEARIZABLE, 10),
     "read-only script not validated": Ablation(reading_script_not_checked, HOT, WRONG, 10),

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftkv.client.kv import RaftKV
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.sim.probes import Probes
 from raftkv.sim.workloads.redis_user import Gateways
@@ -75,7 +76,7 @@ class PipelineUser:
 
     async def act(self) -> None:
         with suppress(RaftKVError):
-            await (self._take_slot() if self._rng.random() < 0.4 else self._send_pipeline())
+            await (self._take_slot() if self._rng.random() < 0.3 else self._send_pipeline())
 
     async def _take_slot(self) -> None:
         for _ in range(4):
@@ -85,21 +86,26 @@ class PipelineUser:
 
     async def _send_pipeline(self) -> None:
         commands, marks, reads = self._plan()
-        await self._writer.connect()
+        await self._writer.connect(await self._leader_of(marks[0].key) if self._rng.random() < 0.6 else None)
         if not self._subscriber.client.is_open:
             await self._subscriber.ask(b"SUBSCRIBE", b"marks")
         overtaken: dict[Mark, Mark] = {}
-        is_locked = asyncio.Event()
-        async with asyncio.TaskGroup() as tasks:
-            locking = tasks.create_task(self._lock(self._rng.choice(marks).key, is_locked))
+        is_locked, is_answered = asyncio.Event(), asyncio.Event()
+
+        async def write() -> list[Any]:
             await is_locked.wait()
-            writing = tasks.create_task(self._writer.pipeline(commands))
-            while not writing.done():
+            replies = await self._writer.pipeline(commands)
+            is_answered.set()
+            return replies
+
+        async def observe() -> None:
+            await is_locked.wait()
+            while not is_answered.is_set():
                 with suppress(RaftKVError):
-                    overtaken |= await self._observe(marks)
+                    overtaken.update(await self._observe(marks))
                 await asyncio.sleep(0.1 * self._rng.random())
-            await locking
-        replies = writing.result()
+
+        replies, _, _ = await asyncio.gather(write(), observe(), self._lock(self._rng.choice(marks).key, is_locked))
         for earlier, later in overtaken.items():
             if _has_succeeded(replies, earlier.at):
                 self._violate(f"CommandsKeepTheirOrder: {later.key!r} was seen before {earlier.key!r}, in {commands}")
@@ -110,6 +116,12 @@ class PipelineUser:
                 self._violate(f"CommandsKeepTheirOrder: command {at} returned {replies[at]}, in {commands}")
         if all(_has_succeeded(replies, at) for at in range(len(commands))):
             self._probes.hit("pipeline answered")
+
+    async def _leader_of(self, key: bytes) -> str | None:
+        """Return the host that was last known to lead the key's group. Only there is a run committed locally."""
+        cluster = self._kv._cluster
+        route = await cluster.router.route(cluster.call("get", key), shard_of(key, await self._kv.shard_count()))
+        return route.replicas.leader and route.replicas.leader.partition(":")[0]
 
     def _plan(self) -> tuple[list[Arguments], list[Mark], list[Read]]:
         rng = self._rng

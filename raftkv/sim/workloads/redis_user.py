@@ -132,9 +132,9 @@ class Gateways:
             self.client.close()
         return self.client.replies
 
-    async def connect(self) -> None:
+    async def connect(self, host: str | None = None) -> None:
         self.client.close()
-        host = self._rng.choice(self._hosts())
+        host = host or self._rng.choice(self._hosts())
         try:
             async with asyncio.timeout(self._timeout_s):
                 _, self.client = await asyncio.get_running_loop().create_connection(RedisClient, host, REDIS_PORT)

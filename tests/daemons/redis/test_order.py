@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -16,6 +17,8 @@ from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, Locked, OutcomeUnknown
 from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.sim.run import run_seed
+from raftkv.sim.scenario import load
 from tests.daemons.redis.rig import RedisRig, decoded, many, on_a_leader
 from tests.daemons.redis.simulated import GatewayRig
 
@@ -182,3 +185,15 @@ def test_a_pipeline_spans_groups_without_coordinators(level: int) -> None:
         keys = [key for pair in zip(rig.keys_of(2, 10), rig.keys_of(1, 10), strict=True) for key in pair]
         for command, reply in (("SET {} 1", b"OK"), ("INCR {}", 2), ("DEL {}", 1), ("RPUSH {} a", 1), ("LLEN {}", 1)):
             assert rig.call(*map(command.format, keys)) == [reply] * len(keys)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("cluster", [{"level": FLOOR.number}, {"coordinators": 0}], ids=str)
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_the_scenario_passes_without_write_runs_or_coordinators(cluster: dict[str, int], seed: int) -> None:
+    scenario = load("pipelines")
+    faults = {name: weight for name, weight in scenario.nemesis.faults.items() if not name.endswith("_at_step")}
+    nemesis = replace(scenario.nemesis, faults=faults)
+    report = run_seed(seed, replace(scenario, cluster=replace(scenario.cluster, **cluster), nemesis=nemesis))
+    assert report.passed, report.violations
+    assert report.probes["pipeline answered"]
