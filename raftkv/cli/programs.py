@@ -296,7 +296,8 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         sys.stdout.buffer.flush()
         return ExitCode.DONE
     given = parsed.options
-    context = config_file.selected_context(given, environment)
+    needs_cluster = parsed.command is None or parsed.command.name not in ("Help", "Version")
+    context = config_file.selected_context(given, environment) if needs_cluster else ""
     config = config_file.load(environment)
     if context:  # or a command under `Lock` would write to another cluster than that of its lock
         os.environ[CONTEXT_VARIABLE] = context
@@ -312,8 +313,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
         )
-    needs_login = call is None or call.command.name not in ("Help", "Version")
-    connector = SdkConnector(**client_arguments(access, context) if needs_login else {})
+    connector = SdkConnector(**client_arguments(access, context) if needs_cluster else {})
     cert, _, ca = access.tls
     settings = Settings(
         program,

@@ -58,7 +58,7 @@ def _slips(call: Call) -> Iterator[str]:
             yield from _printed_database(word, "; if these characters are meant, put -- before them")
     for option in command.options:
         for value in call.values_of(option):
-            if option.if_empty and command.writes and value == b"":
+            if option.if_empty and command.writes and not value:
                 yield f"an empty {option.names[-1]} would {option.if_empty}"
             if option.completes == "keys" and option.key != "after":  # which takes a key as it was printed
                 yield from _printed_database(value, "")

@@ -2,7 +2,7 @@
 
 Every argument and option has a row in testdata/empty_values/, with the exit code, the message and the effect. The rows
 are derived from the command tables, so a new option fails this test, and a new command must be added to VALID or
-READ_ONLY. RAFTKV_REWRITE=1 records the rows; check in the diff that none loses data or falsely succeeds.
+READ_ONLY. RAFTKV_REWRITE=1 records the rows; only those in HARMLESS may succeed, and no other may write.
 """
 
 import asyncio
@@ -59,6 +59,10 @@ STUBBED = (
     "raftkv.cli.local.cluster.up",
     "raftkv.cli.bench._measure",
 )
+HARMLESS = {
+    "the empty key and the empty value are ordinary data": r"(put|append|incr|delete|cas|keep|edit) .*: argument \w",
+    "this selects neither keys nor a cluster": r".*: (RAFTKV_(OUTPUT|TIMEOUT|KEEP_GOING|PIPELINE)|--zone|--notify-.*)",
+}
 DATA = dict.fromkeys((b"a", b"p:1", b"p:2"), b"1")
 PROGRAMS = {row.path: row for row in catalogue.programs()}
 
@@ -165,5 +169,9 @@ def test_empty_values_have_the_pinned_results(kv, tmp_path, monkeypatch, capsys)
     for program, lines in VALID.items():
         rows = []
         for line in lines:
-            rows += [line, *(row(program, *each) for each in variations(program, line))]
+            rows.append(line)
+            for label, *change in variations(program, line):
+                rows.append(found := row(program, label, *change))
+                is_harmless = any(re.fullmatch(pattern, f"{line}: {label}") for pattern in HARMLESS.values())
+                assert is_harmless or not re.search(r"  0\b| \| (sets|deletes|creates) ", found), (line, found)
         agrees(f"empty_values/{program}.txt", re.sub(r"127\.0\.0\.1:\d+", "ADDRESS", "\n".join(rows)) + "\n")

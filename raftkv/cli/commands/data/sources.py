@@ -228,6 +228,12 @@ def _parse_separator(text: str) -> str:
     return found
 
 
+def _column_option(part: str) -> Option:
+    text = f"the column or JSON member that holds the {part}s"
+    if_empty = f"take the {part}s from the default column; omit it if that is meant"
+    return Option((f"--{part}",), text, str, "NAME", variable=False, if_empty=if_empty)
+
+
 _SPACES = ("keep", "strip")
 _HIDDEN = ("include", "skip")
 
@@ -241,8 +247,8 @@ FILE_OPTIONS = (
         variable=False,
         choices=FORMATS,
     ),
-    Option(("--key",), "the column or JSON member that holds the keys", str, "NAME", variable=False),
-    Option(("--value",), "the column or JSON member that holds the values", str, "NAME", variable=False),
+    _column_option("key"),
+    _column_option("value"),
     Option(("--record",), "store each whole row or object as JSON under its --key", variable=False),
     Option(("--header",), "the first row of a table is a header", variable=False),
     Option(("--no-header",), "the first row of a table is data", variable=False),

@@ -89,6 +89,7 @@ def test_differing_times_are_reported_and_fixed_by_the_longest(cluster):
     cluster.daemons["g2r0"].kill()
     assert cluster.ctl("retain app/ 7d --yes").code == 6
     cluster.daemons["g2r0"].start()
+    cluster.world.run(5)
     assert "the shards differ in their retention rules" in cluster.ctl("status").out
     assert cluster.ok("retain").endswith("or else run:\n  raftkv-ctl retain app/ 7d\n")
     assert cluster.ctl("retain app/ 1h").code == 2
