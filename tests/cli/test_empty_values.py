@@ -26,9 +26,9 @@ DAEMON = f"--id 0 --listen {NOBODY} --peers 0={NOBODY} --data-dir d"
 VALID = {
     "raftkv-kv": [
         "put a v", "append a v", "incr a 1", "delete a", "delete --prefix p: --yes", "cas a 1 2", "expire a 1h",
-        "persist a", "import pairs.csv --overwrite", "commit", f"txn resolve {'0' * 32}", "lock l -- true", "elect l v -- true",
-        "keep l v -- true", "edit a", "cp a b", "mv p: q: --recursive", "import pairs.csv --prefix p: --prune --trust-end --yes",
-        "undo a", "undo --prefix p: --since 0s --yes",
+        "persist a", "import pairs.csv --overwrite", "commit", f"txn resolve {'0' * 32}", "lock l -- true",
+        "elect l v -- true", "keep l v -- true", "edit a", "cp a b", "mv p: q: --recursive",
+        "import pairs.csv --prefix p: --prune --trust-end --yes", "undo a", "undo --prefix p: --since 0s --yes",
     ],
     "raftkv-ctl": [
         "init", "scale 1", "drain node", "decommission node", "repair on", f"join 2:{NOBODY}", "leave 2", "move 0 1",

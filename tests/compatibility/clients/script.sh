@@ -128,6 +128,7 @@ run raftkv-kv get never
 printf 'i1\tone\ni2\ttwo\\n\n' >pairs.tsv
 printf '{"key": "i3", "value": {"b64": "/w=="}}\n' >pairs.jsonl
 for form in plain json table; do
+    run raftkv-kv delete i1 i2
     lines raftkv-kv "put f:1 1 -o $form" "append f:1 2 -o $form" "cas f:1 12 3 -o $form" "get f:1 -o $form" \
         "scan f: -o $form" "import pairs.tsv --format tsv -o $form" "export i --format tsv -o $form" \
         "begin -o $form" "lock f:1 -o $form" "get f:1 --for-update -o $form" "put f:2 4 -o $form" "commit -o $form" "begin -o $form" "abort -o $form" \
@@ -138,6 +139,7 @@ slowly='--timeout 20 --output json'
 lines raftkv-kv "put f:1 1 $slowly" "append f:1 2 $slowly" "cas f:1 12 3 $slowly" "get f:1 $slowly" "scan f: $slowly" \
     "import pairs.jsonl $slowly" "export i --format jsonl $slowly" "begin $slowly" "lock f:1 $slowly" "commit $slowly" begin \
     "abort $slowly" "txn status 00000000000000000000000000000001 $slowly" "delete f:1 $slowly" "exit $slowly"
+run raftkv-kv delete i2 i3
 run raftkv-kv import pairs.jsonl --format jsonl
 run raftkv-kv import pairs.tsv --format tsv --from-line 2
 run raftkv-kv export --format tsv --after i1
