@@ -4,7 +4,7 @@ From arguments to an exit code:
 
     main           entry points; programs implements `raftkv-kv` and `raftkv-ctl`
     quick          fast path for one-shot get, put, append, delete and incr; runs before the modules below
-    command_table  command definitions and the argument parser; the handlers are in commands/
+    command_table  command definitions; the parser and the handlers are in commands/
     help           help text, grouped by topic and wrapped to the terminal
     words          tokenizer, quoting and escaping
     oneshot, script, shell/

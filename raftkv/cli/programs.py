@@ -17,18 +17,9 @@ from typing import Any
 
 from raftkv.cli import config_file, interrupts
 from raftkv.cli.calls import with_values
-from raftkv.cli.command_table import (
-    Argument,
-    Call,
-    Command,
-    CommandTable,
-    InTransaction,
-    Option,
-    Parsed,
-    parse,
-    parse_count,
-)
+from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, Option, parse_count
 from raftkv.cli.commands.index import load_commands
+from raftkv.cli.commands.parsing import Parsed, parse
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.credentials import CONTEXT_HELP, CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug

@@ -95,7 +95,7 @@ def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
 def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, Any]]:
     """Return the command's name, its key, its further fields in the log, and the settings.
 
-    Raise ValueError unless `command_table.parse` is certain to understand the arguments in the same way.
+    Raise ValueError unless `parsing.parse` is certain to understand the arguments in the same way.
     """
     words: list[str] = []
     given: dict[str, Any] = {}

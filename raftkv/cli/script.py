@@ -16,8 +16,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from raftkv.cli.calls import run_call, with_values
-from raftkv.cli.command_table import Call, CommandTable, parse
+from raftkv.cli.command_table import Call, CommandTable
 from raftkv.cli.commands.data.transaction import may_begin
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.confirmation import require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError, exit_code_of
 from raftkv.cli.lines import LineReader, LineTooLong

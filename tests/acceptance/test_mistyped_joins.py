@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.status.command import cluster_health
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute
 from raftkv.cli.session import Session, Settings

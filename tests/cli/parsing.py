@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftkv.cli.command_table import CommandTable, Parsed, parse
+from raftkv.cli.command_table import CommandTable
+from raftkv.cli.commands.parsing import Parsed, parse
 from raftkv.cli.programs import command_table
 from raftkv.cli.words import split_words
 

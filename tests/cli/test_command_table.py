@@ -6,11 +6,8 @@ import time
 
 import pytest
 
-from raftkv.cli.command_table import (
-    CommandTable,
-    parse,
-    parse_count,
-)
+from raftkv.cli.command_table import CommandTable, parse_count
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.programs import command_table
 from raftkv.cli.words import Word

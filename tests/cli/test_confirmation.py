@@ -13,7 +13,8 @@ import pexpect
 import pytest
 
 from raftkv.cli import confirmation, interrupts, programs
-from raftkv.cli.command_table import Call, parse
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.confirmation import is_yes, question_about, require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.cli.programs import command_table

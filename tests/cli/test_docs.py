@@ -8,7 +8,7 @@ import click
 import pytest
 
 from raftkv.cli.catalogue import OptionRow, programs
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.main import _root
 from raftkv.cli.manual.pages import PATHS

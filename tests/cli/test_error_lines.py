@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import pytest
 
 from raftkv.cli.calls import run_call
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.oneshot import error_message
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings

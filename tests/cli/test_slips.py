@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftkv.cli import confirmation, interrupts, programs, quick
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.words import split_words
 from tests.cli.fakes import Fakes, FakeValue
 from tests.cli.shell.repl_rig import at_the_prompt

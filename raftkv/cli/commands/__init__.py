@@ -3,6 +3,7 @@
     data/      the commands of `raftkv-kv`
     admin/     the commands of `raftkv-ctl`
     index      which module has each command
+    parsing    turns arguments into a call
     databases  applies --db to the keys and prefixes of a call
     pasting    the commands that messages suggest
     progress   progress bars

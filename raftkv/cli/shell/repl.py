@@ -32,10 +32,11 @@ from prompt_toolkit.output import ColorDepth, Output, create_output
 from prompt_toolkit.utils import is_dumb_terminal
 
 from raftkv.cli.calls import run_call, with_values
-from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
+from raftkv.cli.command_table import Call, CommandTable, InTransaction
 from raftkv.cli.commands.admin.nodes.report import NodeReport
 from raftkv.cli.commands.admin.retain import RETAIN_HINT
 from raftkv.cli.commands.data.transaction import may_begin
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.local.stopped import STOPPED, is_stopped, refuse_if_stopped

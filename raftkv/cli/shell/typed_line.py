@@ -1,7 +1,7 @@
 """An error-tolerant parser for incomplete input: finds the position and role of each token.
 
 Highlighting, completion and hints use it. Tokens match those of `words.split_words`, and roles those of
-`command_table.parse`, but it raises no errors: it marks invalid input as wrong and accepts unfinished tokens. All
+`parsing.parse`, but it raises no errors: it marks invalid input as wrong and accepts unfinished tokens. All
 functions are pure.
 """
 
@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from raftkv.cli.command_table import Argument, Command, CommandTable, Option, looks_like_option
+from raftkv.cli.command_table import Argument, Command, CommandTable, Option
+from raftkv.cli.commands.parsing import looks_like_option
 from raftkv.cli.words import split_words
 
 PIPE = "|"

@@ -9,7 +9,7 @@ from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.output.printers import Printer
 from raftkv.cli.programs import command_table

@@ -6,8 +6,8 @@ from importlib import import_module
 import pytest
 
 from raftkv.cli import programs
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands import index
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.words import Word
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words

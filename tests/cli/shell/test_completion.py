@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.files.recognition import FORMATS
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.completion import candidates

@@ -15,7 +15,8 @@ from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
 from raftkv.cli.calls import with_values
-from raftkv.cli.command_table import Call, Option, parse
+from raftkv.cli.command_table import Call, Option
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.completion import FILES_SEEN_MAX, LineCompleter, candidates
 from raftkv.cli.shell.known import Known

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.typed_line import TypedCommand, begin_word, typed_commands

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.oneshot import execute
 from raftkv.cli.session import Settings

@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from raftkv.cli.command_table import Call, parse
+from raftkv.cli.command_table import Call
 from raftkv.cli.commands.admin.losses import lines_of
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.confirmation import preview_of, question_about
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import interrupted
 from raftkv.cli.words import split_words

@@ -13,10 +13,10 @@ from unittest import mock
 import pytest
 from prompt_toolkit.output import DummyOutput
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.shards import migration_wait
 from raftkv.cli.commands.admin.shards.migration_wait import wait_for_change
 from raftkv.cli.commands.admin.status.command import cluster_health
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import interrupted, run_one
 from raftkv.cli.script import Script

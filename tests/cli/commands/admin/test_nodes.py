@@ -13,11 +13,11 @@ import msgpack
 import pytest
 from rich.console import Console
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.nodes import commands
 from raftkv.cli.commands.admin.nodes.report import NodeReport
 from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.commands.admin.status.notices import disks_of
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute, interrupted
 from raftkv.cli.session import Settings

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.commands.admin.upgrade import consequences
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.oneshot import interrupted
 from raftkv.cli.output.health_forms import RELEASES

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.status.notices import authentication_of
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.output.forms import as_typed
 from raftkv.cli.output.printers import Printer
 from raftkv.cli.output.results import DoneSoFar

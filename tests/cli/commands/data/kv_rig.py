@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words
 from tests.cli.fakes import FakeValue, Shell

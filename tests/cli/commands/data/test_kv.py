@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.confirmation import preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.cli.words import split_words

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.calls import run_call
-from raftkv.cli.command_table import Call, parse
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.cli.oneshot import error_message, interrupted, run_one
 from raftkv.cli.session import Session

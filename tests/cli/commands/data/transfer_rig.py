@@ -6,7 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 
-from raftkv.cli.command_table import parse
+from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import Word
