@@ -177,6 +177,7 @@ class UncertainMachine(KvMachine):
         sessions = {shard.session_prefix + command.client_id for shard in shards if isinstance(command, ShardWrite)}
         self._sessions_lost |= {key for key in sessions & watched.read if self._is_unknown(view, key)}
         compares = getattr(command, "if_version", None) or any(part.reads or part.ranges for part in parts)
+        compares = compares or (isinstance(command, WriteRun) and any(step.if_version for step in command.steps))
         if (
             watched.is_uncertain
             or not self._executes

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import SessionCommand
-from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Retain
+from raftkv.machines.commands.keys import STORE, Clear, DeleteSlice, KeyWrite, Retain
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import prepared_key
 from raftkv.machines.rows import TIME_KEY
@@ -65,6 +65,22 @@ def test_uncertain_slice_neither_keeps_nor_silently_deletes_a_key(lost, rows_max
         each.run_one(each.slice(KEYS[1], rows_max))
     expected, found = set(real.read().keys), set(group.read().keys)
     assert found <= expected and all(map(is_lost, expected - found)) and KEYS[0] in found
+
+
+def test_a_run_that_depends_on_a_lost_key_makes_all_its_keys_uncertain():
+    group = Scanning()
+    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]), level=6)
+    group.run_one([op.WRITE_RUN, [[SHARD, key, 0, STORE, b"v", 0, 0] for key in (NEW, KEYS[1])]])
+    assert is_lost(NEW) and not is_lost(KEYS[0])
+
+
+def test_a_run_that_compares_uncertain_versions_is_reported():
+    group = Scanning()
+    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]), level=6)
+    group.run_one([op.WRITE_RUN, [[SHARD, KEYS[1], 0, STORE, b"v", 0, 0]]])  # the shard's revision is now uncertain
+    group.run_one([op.WRITE_RUN, [[SHARD, KEYS[2], None, STORE, b"v", 0, 0]]])
+    group.run_one([op.WRITE_RUN, [[SHARD, KEYS[3], 99, STORE, b"v", 0, 0]]])
+    assert is_lost(KEYS[3]) and not is_lost(KEYS[2])
 
 
 def test_the_replay_knows_the_keys_of_every_session_command():

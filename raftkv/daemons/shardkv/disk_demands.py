@@ -79,6 +79,7 @@ class Demands:
         )
         if isinstance(command, keys.WriteRun):
             demand.adds_strings = any(step.action in (keys.STORE, keys.EXTEND) for step in command.steps)
+            size_bytes = max(len(step.key) + len(step.value) for step in command.steps)  # they are separate writes
         demand.deletes_retained = self._deletes_retained(command)
         for edit in _edits(command):
             size_bytes -= len(edit.encoded)

@@ -40,6 +40,7 @@ def make_cold(rig, patch):
         (["MGET a b absent"], [[b"1", b"22", None]]),
         ([["EXISTS", "a", *MANY]], [1]),
         (["INCR a"], [2]),
+        (["INCR a", "APPEND b 3"], [2, 3]),
         (["SET a 5 GET EX 100"], [b"1"]),
         (["MULTI", "GET b", "INCR a", "EXEC"], [b"OK", b"QUEUED", b"QUEUED", [b"22", 2]]),
     ],

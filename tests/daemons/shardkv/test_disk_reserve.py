@@ -16,7 +16,7 @@ from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, Space, Stage, 
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands.keys import Delete, DeleteSlice, Operate, Put, Retain
+from raftkv.machines.commands.keys import REMOVE, STORE, Delete, DeleteSlice, Operate, Put, Retain, RunStep, WriteRun
 from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Unavailable
@@ -46,6 +46,10 @@ def commit(*items, reads=(), key=b"long"):
     return TxnCommit(next(SEQS).to_bytes(16), [Part(0, [(each, 1) for each in reads], writes)])
 
 
+def run_of(action, value=b"", key=b"k"):
+    return WriteRun([RunStep(0, key, None, action, value, 0, 0)] * 3)
+
+
 def edit(*operations):
     return [op.encode_operations(list(operations)), bytes(16)]
 
@@ -54,7 +58,7 @@ class Leader:
     async def start(self, free_mib):
         self.rig = rig = await (await Rig(snapshot_bytes=1 << 30).start()).lead()
         machine = rig.replica.machine
-        machine.set_level(5)
+        machine.set_level(6)
         rig.replica.applier.too_early = frozenset()
         await self.run(operate(b"long", [op.LIST_PUSH, 0, *[b"job"] * 150]))
         await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
@@ -106,6 +110,9 @@ class Leader:
         (lambda: operate(b"long", TRIM), 0),
         (lambda: operate(b"long", [op.ACKNOWLEDGE, bytes(16)], [op.REQUEUE, bytes(16)]), 0),
         (lambda: commit(None), 0),
+        (lambda: run_of(STORE, bytes(20_000)), 256),
+        (lambda: run_of(STORE, bytes(10_000)), 128),
+        (lambda: run_of(REMOVE), 0),
         (lambda: commit(edit(TRIM)), 0),
     ],
 )
@@ -126,7 +133,8 @@ def test_each_kind_of_command_has_its_threshold(make, refused_below_mib, monkeyp
 
 def test_deleting_retained_keys_is_refused_until_the_rule_is_removed():
     def deletions():
-        return [write(Delete, b"r/1"), commit(None, key=b"r/1"), write(DeleteSlice, b"", b"r", None, 9)]
+        of_keys = [write(Delete, b"r/1"), commit(None, key=b"r/1"), run_of(REMOVE, key=b"r/1")]
+        return [*of_keys, write(DeleteSlice, b"", b"r", None, 9)]
 
     async def scenario():
         leader = await Leader().start(100)
