@@ -3,10 +3,11 @@
 import pytest
 
 from raftkv.cli import interrupts, main
-from tests.nobody import NOBODY
 
-NODE = f"node --listen {NOBODY} --join {NOBODY} --data-dir d"
-CONTROLLER = f"controller --id 0 --listen {NOBODY} --peers 0={NOBODY} --data-dir d"
+ADDRESS = "127.0.0.1:1"
+"""No daemon starts, so nothing listens here or connects."""
+NODE = f"node --listen {ADDRESS} --join {ADDRESS} --data-dir d"
+CONTROLLER = f"controller --id 0 --listen {ADDRESS} --peers 0={ADDRESS} --data-dir d"
 PROTECTIONS = ("--auth", "--cluster-key", "--tls-cert", "--tls-key", "--tls-ca")
 
 
@@ -14,7 +15,7 @@ PROTECTIONS = ("--auth", "--cluster-key", "--tls-cert", "--tls-key", "--tls-ca")
 def run(tmp_path, monkeypatch, capsys):
     """Run `raftkv` up to the point where it would act, and return its exit code and its message."""
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "config.toml").write_text(f'[daemon]\ndata_dir = "other"\njoin = "{NOBODY}"')
+    (tmp_path / "config.toml").write_text(f'[daemon]\ndata_dir = "other"\njoin = "{ADDRESS}"')
     monkeypatch.setenv("RAFTKV_CONFIG", "config.toml")
     for name in ("raise_once", "ignore"):  # leave pytest's signal handlers alone
         monkeypatch.setattr(interrupts, name, lambda: None)
@@ -27,8 +28,8 @@ def run(tmp_path, monkeypatch, capsys):
     ("line", "option"),
     [
         *((daemon, option) for daemon in (NODE, CONTROLLER) for option in PROTECTIONS),
-        (f"node --listen {NOBODY}", "--data-dir"),
-        (f"node --listen {NOBODY}", "--join"),
+        (f"node --listen {ADDRESS}", "--data-dir"),
+        (f"node --listen {ADDRESS}", "--join"),
         ("local down --wipe", "--data-dir"),
         ("http", "--https-cert"),
         ("http", "--https-key"),
