@@ -300,7 +300,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     controllers = parsed.options.get("controllers") or local_controllers()
     access = select_access(controllers, given, environment, file)
     call = None if parsed.command is None else parsed.call()
-    if reads_stdin(access) and (call is None or b"-" in call.words):
+    if reads_stdin(access) and (call is None or b"-" in call.words or call.options.get("file") in ("-", b"-")):
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
         )

@@ -54,21 +54,22 @@ def _slips(call: Call) -> Iterator[str]:
     for position, (argument, word) in enumerate(call.arguments()):
         if argument.if_empty and not word:
             yield f"an empty {argument.name} would {argument.if_empty}"
-        if (argument.completes == "keys" or argument.name == "PREFIX") and not call.is_literal(position):
-            yield from _printed_database(word, "; if these characters are meant, put -- before them")
+        is_key = argument.completes == "keys" or argument.name == "PREFIX"
+        if is_key and word.startswith(PRINTED_PREFIX) and not call.is_literal(position):
+            whole = "--all " if "--all" in argument.if_empty else '"" ' if argument.required else ""
+            yield f"{_printed_database(word, whole)}; if these characters are meant, put -- before them"
     for option in command.options:
         for value in call.values_of(option):
+            name = option.names[-1]
             if option.if_empty and command.writes and not value:
-                yield f"an empty {option.names[-1]} would {option.if_empty}"
-            if option.completes == "keys" and option.key != "after":  # which takes a key as it was printed
-                yield from _printed_database(value, "")
+                yield f"an empty {name} would {option.if_empty}"
+            is_key = option.completes == "keys" and option.key != "after"  # which takes a key as it was printed
+            if is_key and value.startswith(PRINTED_PREFIX):
+                yield _printed_database(value, "--all " if "--all" in option.if_empty else "", f"{name} ")
 
 
-def _printed_database(key: bytes, literal_form: str) -> Iterator[str]:
-    if key.startswith(PRINTED_PREFIX):
-        number, _, rest = key.removeprefix(PRINTED_PREFIX).partition(b":")
-        fix = f"--db {number.decode() if number.isdigit() else 'N'}"
-        yield (
-            f"escapes such as \\xff are not decoded here, so this is not a key of a Redis database; write "
-            f"{f'{show_word(rest)} {fix}' if rest else fix} instead{literal_form}"
-        )
+def _printed_database(key: bytes, whole: str, option: str = "") -> str:
+    """`whole` is what selects a whole database, together with --db."""
+    number, _, rest = key.removeprefix(PRINTED_PREFIX).partition(b":")
+    fix = f"{f'{option}{show_word(rest)} ' if rest else whole}--db {number.decode() if number.isdigit() else 'N'}"
+    return f"escapes such as \\xff are not decoded here, so this is not a key of a Redis database; write {fix} instead"

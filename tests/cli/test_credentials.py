@@ -57,6 +57,8 @@ def test_the_fast_path_logs_in_without_slow_imports(world):
         ("put app/k v --password-file /dev/stdin", "", 0, ""),
         ("put other v --password-file /dev/stdin", "", 1, "permission denied"),
         ("put app/k - --password-file /dev/stdin", "", 2, "standard input can't supply both"),
+        ("put app/k --file - --password-file /dev/stdin", "", 2, "standard input can't supply both"),
+        ("diff app/ --file - --password-file /dev/stdin", "", 2, "standard input can't supply both"),
         ("put other v --cluster-key KEY", True, 0, ""),
         ("put app/k v --password=SECRET", "", 2, "unknown option"),
         ("help", None, 0, ""),

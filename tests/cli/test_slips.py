@@ -84,10 +84,18 @@ def test_explicit_form_works_silently(line, script, run, fakes):
         ("kv", "watch --key a --key b", "--key is given more than once"),
         ("kv", "scan -0", "use --null"),
         ("kv", r"put '\xffredis-db2:k' v", "write k --db 2 instead"),
-        ("kv", r"delete --prefix '\xffredis-db2:' --yes", "write --db 2 instead"),
+        ("kv", r"delete --prefix '\xffredis-db2:' --yes", "write --all --db 2 instead"),
+        ("kv", r"undo --prefix '\xffredis-db2:a'", "write --prefix a --db 2 instead"),
+        ("kv", r"diff '\xffredis-db2:' --file f", 'write "" --db 2 instead'),
+        ("kv", r"scan '\xffredis-db2:'", "write --db 2 instead"),
+        ("ctl", r"restore kv --only '\xffredis-db2:'", "write --all --db 2 instead"),
+        ("ctl", "retain --off --db 2 --yes", "takes PREFIX or --all"),
+        ("kv", "delete --all --from a --db 2 --yes", "takes no KEY"),
+        ("kv", "mv a: '' --db 2", "TO is empty"),
+        ("kv", "elect --file stdin -- true", "needs more arguments"),
         ("kv", r"export '\xffredis-db12:a'", "write a --db 12 instead"),
         ("kv", r"lock '\xffredis-db2:k' -- true", "write k --db 2 instead"),
-        ("ctl", r"retain '\xffredis-db2:' 1d", "write --db 2 instead"),
+        ("ctl", r"retain '\xffredis-db2:' 1d", "write --all --db 2 instead"),
         ("ctl", r"allow app read '\xffredis-db2:a'", "write a --db 2 instead"),
         ("ctl", "retain '' 1d", "write --all"),
         ("ctl", "retain 'a*' 1d", "not a pattern"),
@@ -170,6 +178,12 @@ def test_quoted_double_at_sign_is_refused(run, fakes):
 )
 def test_deletion_of_a_pattern_does_not_succeed(line, code, run, fakes):
     assert run(line)[0] == code
+    assert fakes.kv_client.data.keys() == KEYS
+
+
+@pytest.mark.parametrize("line", ["delete a f*", "delete --prefix f* --yes"])
+def test_deletion_of_a_pattern_aborts_a_transaction(line, run, fakes):
+    assert run("", f"begin\n{line}\ncommit")[0] == 4
     assert fakes.kv_client.data.keys() == KEYS
 
 

@@ -42,7 +42,7 @@ def check_in_database_0(call: Call, prefix: bytes) -> None:
 
 
 def in_database(call: Call) -> Call:
-    """Return the call with stored keys and prefixes. `--all` and an omitted PREFIX then mean the whole database."""
+    """Return the call with stored keys and prefixes. `--all`, or no PREFIX in a read, means the whole database."""
     command = call.command
     takes_prefix = bool(command.arguments) and command.arguments[0].name == "PREFIX"
     if takes_prefix and call.options.get("all"):
@@ -50,7 +50,7 @@ def in_database(call: Call) -> Call:
     if "db" not in call.options:
         return call
     options: dict[str, Any] = dict(call.options)
-    if takes_prefix and not call.words and "key" not in options:
+    if takes_prefix and not call.words and "key" not in options and not command.writes:
         call = replace(call, words=(b"",), quoted=(True,))
     if "prefix" not in options and any(option.key == "prefix" for option in command.options):
         takes_keys = any(argument.completes == "keys" for argument in command.arguments)
@@ -58,8 +58,8 @@ def in_database(call: Call) -> Call:
             options["prefix"] = b""
         elif not call.words and options.keys() & {"all", "from", "to"}:
             options["prefix"] = b""
-            if takes_keys:
-                options.pop("all", None)
+            if options.keys().isdisjoint(("from", "to")):
+                del options["all"]
     start = database_prefix(call)
 
     def stored(key: bytes) -> bytes:

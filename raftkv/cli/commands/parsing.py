@@ -71,7 +71,7 @@ class Parsed(Struct, frozen=True):
         words, has_file = self.words, VALUE_FILE in self.command.options and "file" in self.options
         if has_file and len(words) >= len(self.command.arguments):
             raise UsageError(f"{self.command.name} takes {self.command.arguments[-1].name} or --file, not both")
-        self.command.check_arity((*words, b"") if has_file else words)
+        self.command.check_arity((*words, b"") if has_file and words else words)
         call = Call(self.command, words, self.options, self.quoted, self.program, self.literal)
         refuse_slips(call)
         return in_database(call)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
+from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.commands.pasting import command_line
 from raftkv.cli.confirmation import can_ask
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
@@ -86,7 +87,7 @@ async def _retain(session: Session, call: Call) -> Result:
     from raftkv.client.undo.rules import longest_times_s
 
     if not call.words and not call.options.get("off"):
-        rules = await session.kv(call.options).retention()
+        rules = await session.kv(call.options).retention(database_prefix(call))
         if not rules:
             note(f"{session.settings.program}: nothing is retained; {RETAIN_HINT}")
         broken = [rule for rule in rules if rule.missing or not rule.is_uniform]

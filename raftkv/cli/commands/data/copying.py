@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option
 from raftkv.cli.commands.data.key_hints import hint_at_absent_key, hint_at_glob
 from raftkv.cli.commands.data.ranges import partial_failure
+from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import OK, Forms, json_bytes, printable
@@ -62,8 +63,8 @@ def _copy_of(session: Session, call: Call) -> Copy:
     from raftkv.client.ranges.copying import Copy
 
     name, (source, target), option = call.command.name, call.words, call.options.get
-    if not source or not target:
-        raise UsageError(f"{name}: {'TO' if source else 'FROM'} is empty")
+    if (empty := database_prefix(call)) in (source, target):
+        raise UsageError(f"{name}: {'FROM' if source == empty else 'TO'} is empty")
     if option("batches") and not option("recursive"):
         raise UsageError(f"{name} takes --batches only with --recursive")
     if option("batches") and session.in_transaction:

@@ -23,6 +23,8 @@ from raftkv.cli.words import show_word
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
+_KEY_ADVICE = "use --prefix without the *, or put -- before it if it is a key"
+
 
 async def delete(session: Session, call: Call) -> Result:
     """Remove keys."""
@@ -35,13 +37,16 @@ async def delete(session: Session, call: Call) -> Result:
         raise UsageError("Delete --if-version takes one key; for several, use one Delete each in a transaction")
     txn = session.open_transaction(call.options)
     await check_if_version(session, call, txn)
+    patterns = {key for at, key in enumerate(call.words) if key.endswith(b"*") and not call.is_literal(at)}
     if txn is not None:
+        for key in sorted(patterns):
+            if await session.look_up(call.options, key) is None:
+                _refuse_pattern(call, key, _KEY_ADVICE)
         for key in call.words:
             await txn.delete(key)
         return Done()
     client = session.kv(call.options)
     deleted: list[bytes] = []
-    patterns = {key for at, key in enumerate(call.words) if key.endswith(b"*") and not call.is_literal(at)}
 
     async def delete_one(key: bytes) -> None:
         if await client.delete(key, if_version=if_version):
@@ -51,7 +56,7 @@ async def delete(session: Session, call: Call) -> Result:
 
     def check_patterns() -> None:
         for key in sorted(patterns.difference(deleted)):
-            _refuse_pattern(call, key, "use --prefix without the *, or put -- before it if it is a key")
+            _refuse_pattern(call, key, _KEY_ADVICE)
 
     if len(call.words) == 1:
         await delete_one(call.words[0])
@@ -93,7 +98,9 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     prefix = _prefix_to_delete(call)
     txn = session.open_transaction(call.options)
     if txn is not None:
-        return Done({"deleted": await txn.delete_prefix(**_selection(call, prefix))})
+        if not (deleted := await txn.delete_prefix(**_selection(call, prefix))):
+            _refuse_pattern(call, prefix, "omit the *")
+        return Done({"deleted": deleted})
     return await with_undo_hint(session, call, prefix, partial(_delete_in_batches, session, call, prefix))
 
 

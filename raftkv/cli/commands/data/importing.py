@@ -24,7 +24,7 @@ from raftkv.cli.command_table import (
 )
 from raftkv.cli.commands.data.bulk_writes import BulkWrites, KeyExists
 from raftkv.cli.commands.data.incoming import Incoming
-from raftkv.cli.commands.data.sources import FILE_OPTIONS, opened, to_store, unreadable
+from raftkv.cli.commands.data.sources import FILE_OPTIONS, Renaming, opened, unreadable
 from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
@@ -63,6 +63,7 @@ class Import:
         self._session = session
         self._call = call
         self._file = file
+        self._renaming = Renaming(call, call.options.get("prefix", b""))
         self._from_line = call.options.get("from_line", 1)
 
     async def connect(self) -> BulkWrites:
@@ -121,7 +122,7 @@ class Import:
 
     async def _read(self) -> Iterator[Record] | None:
         records = await self._file.more()
-        return records and to_store(records, self.remarks, self._call, self._call.options.get("prefix", b""))
+        return records and self._renaming.to_store(records, self.remarks)
 
     async def _next_records(self) -> list[Record] | None:
         """Wait until more of the file can be read, and return its records; None at the end.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.command_table import VALUE_FILE, Argument, Call, Command, InTransaction, Option
+from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Done, Result
@@ -39,7 +40,7 @@ async def lock(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.data.locks import hold
 
     kv = session.kv(call.options)
-    return await hold(session, call, kv.lock(call.words[0], ttl_s=_ttl_s(call), wait_s=call.options.get("wait")))
+    return await hold(session, call, kv.lock(_name(call), ttl_s=_ttl_s(call), wait_s=call.options.get("wait")))
 
 
 async def elect(session: Session, call: Call) -> Result:
@@ -53,7 +54,7 @@ async def elect(session: Session, call: Call) -> Result:
         return observe(session, call)
     if len(call.words) < 2 or not call.program:
         raise UsageError("Elect needs either VALUE -- COMMAND, or --observe")
-    name, value = call.words
+    name, value = _name(call), call.words[1]
     if not value:
         raise UsageError("Elect: VALUE is empty, which observers would read as no leader")
     kv = session.kv(call.options)
@@ -65,7 +66,7 @@ async def keep(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.data.locks import hold
 
     check_kill_mode(call)
-    key, value = call.words
+    key, value = _name(call), call.words[1]
     return await hold(session, call, session.kv(call.options).keep(key, value, ttl_s=_ttl_s(call)))
 
 
@@ -95,6 +96,11 @@ def check_kill_mode(call: Call) -> None:
     """Raise UsageError if --kill-mode has no command to apply to."""
     if KILL_MODE.key in call.options and not call.program:
         raise UsageError(f"{call.command.name}: --kill-mode needs -- COMMAND")
+
+
+def _name(call: Call) -> bytes:
+    """Return the name to hold. An empty one stays empty with --db, so that the SDK refuses it."""
+    return b"" if call.words[0] == database_prefix(call) else call.words[0]
 
 
 def _ttl_s(call: Call) -> float:

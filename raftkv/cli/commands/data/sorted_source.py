@@ -16,7 +16,8 @@ import msgpack
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.data.bulk_writes import other_expiry
 from raftkv.cli.commands.data.exporting import expiry_in_files
-from raftkv.cli.commands.data.sources import opened, to_store, unreadable
+from raftkv.cli.commands.data.sources import Renaming, opened, unreadable
+from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.files.records import Record, Unreadable
 from raftkv.cli.files.remarks import Remarks
@@ -63,7 +64,8 @@ class SortedSource:
         self.pairs = 0
         self._call = call
         self._redis_database: int | None = None
-        self._are_all_doubled = bool(prefix) and not call.options.get("strip_prefix")
+        self._typed_prefix = prefix.removeprefix(database_prefix(call))
+        self._are_all_doubled = bool(self._typed_prefix) and not call.options.get("strip_prefix")
         self._chunks: list[list[object]] = []
         self._scanned: set[bytes] = set()
         self._database = sqlite3.connect("")
@@ -75,7 +77,7 @@ class SortedSource:
     @classmethod
     async def load(cls, session: Session, call: Call, name: bytes, prefix: bytes) -> SortedSource:
         """Read the file or directory `name`. Raise LocalFailure or UsageError unless all of it can be read."""
-        source = cls(call, prefix)
+        source, renaming = cls(call, prefix), Renaming(call, prefix)
         try:
             async with opened(session, call, name) as (file, remarks):
                 source.remarks, source._redis_database = remarks, file.database
@@ -85,13 +87,14 @@ class SortedSource:
                     source.prefix = PREFIXES[file.database] + prefix
                 while (records := await file.more()) is not None:
                     with source._on_disk():
-                        rows = source._rows(to_store(records, remarks, call, prefix))
+                        rows = source._rows(renaming.to_store(records, remarks))
                         source._database.executemany("REPLACE INTO pairs VALUES (?, ?, ?, ?)", rows)
             [(source.pairs,)] = source._database.execute("SELECT count(*) FROM pairs")
             if source.pairs and source._are_all_doubled and file.is_resumable:  # others can't be exports
+                shown = show_word(source._typed_prefix)
                 raise Unreadable(
-                    f"every key in the file already begins with {show_word(prefix)}: add --strip-prefix "
-                    f"{show_word(prefix)}, and repeat it in the prefix only if the keys should have it twice"
+                    f"every key in the file already begins with {shown}: add --strip-prefix {shown}, and repeat it in "
+                    "the prefix only if the keys should have it twice"
                 )
         except BaseException as error:
             source.close()
@@ -109,7 +112,7 @@ class SortedSource:
                 continue
             if not record.key.startswith(self.prefix):
                 raise Unreadable(f"{record.place}: a prefix is compared in one database only: end the URL with /DB")
-            self._are_all_doubled &= record.key.startswith(self.prefix, len(self.prefix))
+            self._are_all_doubled &= record.key.startswith(self._typed_prefix, len(self.prefix))
             key, value, part = record.key, record.value, record.part
             if part is None:
                 yield _Row(key, value, record.expires_ms, 0)

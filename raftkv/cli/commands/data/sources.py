@@ -18,6 +18,7 @@ from raftkv.cli.command_table import (
     parse_bytes,
     parse_choice,
 )
+from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.files.directories import Directory
 from raftkv.cli.files.encodings import check_encoding
@@ -167,27 +168,50 @@ def _open(session: Session, command: str, name: bytes) -> int:
         raise UsageError(f"{command}: can't read {show_word(name, PATH_MAX)}: {reason}; {advice}") from None
 
 
-def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: bytes) -> Iterator[Record]:
-    """Yield the records that are not skipped, with `prefix` in place of the --strip-prefix. Raises Unreadable."""
-    stripped = call.options.get("strip_prefix", b"")
-    is_in_database = "db" in call.options or prefix.startswith(DATABASES_PREFIX)
-    for record in records:
-        if remarks.is_plain(record):
-            if not prefix and not stripped:
-                yield record
+class Renaming:
+    """Gives the keys of one source `prefix` in place of the --strip-prefix.
+
+    With --db, `prefix` begins with that database's. So may the keys, as in the output of `Export --db`: all or none.
+    """
+
+    def __init__(self, call: Call, prefix: bytes) -> None:
+        self._prefix = prefix
+        self._stripped: bytes = call.options.get("strip_prefix", b"")
+        self._is_in_database = "db" in call.options or prefix.startswith(DATABASES_PREFIX)
+        self._database = b"" if self._stripped.startswith(DATABASES_PREFIX) else database_prefix(call)
+        self._has_database: bool | None = None
+
+    def to_store(self, records: Iterator[Record], remarks: Remarks) -> Iterator[Record]:
+        """Yield the records that are not skipped, with their final keys. Raises Unreadable."""
+        prefix, stripped = self._prefix, self._stripped
+        for record in records:
+            if remarks.is_plain(record):
+                if not prefix and not stripped:
+                    yield record
+                    continue
+            elif not remarks.admit(record):
                 continue
-        elif not remarks.admit(record):
-            continue
-        if prefix or stripped:
-            at = record.database_bytes
-            if not record.key.startswith(stripped, at):
-                raise Unreadable(f"the key {show_word(record.key[at:], 200)} lacks the --strip-prefix", record.line)
-            if is_in_database and (at or record.key.startswith(DATABASES_PREFIX, len(stripped))):
-                raise Unreadable(f"{record.place} already belongs to a Redis database: omit --db")
-            key = record.key[:at] + prefix + record.key[at + len(stripped) :]
-            record = record._replace(key=key, size_bytes=len(prefix) + record.size_bytes)
-        if (storable := remarks.storable(record)) is not None:
-            yield storable
+            if prefix or stripped:
+                record = record._replace(key=self._key(record), size_bytes=len(prefix) + record.size_bytes)
+            if (storable := remarks.storable(record)) is not None:
+                yield storable
+
+    def _key(self, record: Record) -> bytes:
+        at = record.database_bytes
+        if at and self._is_in_database:
+            raise Unreadable(f"{record.place} already belongs to a Redis database: omit --db")
+        name = record.key[at:].removeprefix(self._database)
+        if self._database:
+            has_database = len(name) < len(record.key)
+            if self._has_database not in (None, has_database):
+                raise Unreadable(f"{record.place}: the source has several Redis databases, but --db takes one")
+            self._has_database = has_database
+        if not name.startswith(self._stripped):
+            raise Unreadable(f"the key {show_word(name, 200)} lacks the --strip-prefix", record.line)
+        name = name.removeprefix(self._stripped)
+        if self._is_in_database and name.startswith(DATABASES_PREFIX):
+            raise Unreadable(f"{record.place} belongs to another Redis database: pass its number to --db")
+        return record.key[:at] + self._prefix + name
 
 
 def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:

@@ -116,6 +116,7 @@ def test_shortening_a_rule_needs_yes(cluster):
 
 def test_db_confines_rules_writes_and_deletions_to_that_database(cluster):
     cluster.ok("retain --all 1h --db 2")
+    assert " 1h " in cluster.ok("retain --db 2") and " 1h " not in cluster.ok("retain --db 3")
     for line in ("put k zero", "put k good --db 2", "put k spoiled --db 2", "undo k --db 2", "put k three --db 3"):
         assert cluster.kv(line).code == 0, line
     assert cluster.kv("scan --db 2").out == "\\xffredis-db2:k\tgood\n"

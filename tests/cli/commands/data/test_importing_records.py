@@ -83,5 +83,5 @@ def test_a_key_does_not_get_the_prefixes_of_two_databases(tmp_path, capsys) -> N
     file.write_bytes(b"\\xffredis-db2:k\tv\n")
     words = "import", file, "--format", "tsv", "--prefix", database(3)
     assert (run(shell, *words), stored(shell)) == (2, {})
-    assert "already belongs to a Redis database: omit --db" in capsys.readouterr().err
+    assert "belongs to another Redis database" in capsys.readouterr().err
     assert (run(shell, *words, "--strip-prefix", database(2)), stored(shell)) == (0, {b"\xffredis-db3:k": b"v"})
