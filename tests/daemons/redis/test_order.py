@@ -17,6 +17,7 @@ from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, Locked, OutcomeUnknown
 from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.protocol.limits import TXN_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import load
 from tests.daemons.redis.rig import RedisRig, decoded, many, on_a_leader
@@ -103,6 +104,38 @@ def test_runs_on_the_same_keys_share_a_commit_instead_of_conflicting() -> None:
         assert len(log) == 2
 
     on_a_leader(script)
+
+
+@LEVELS
+@pytest.mark.long
+def test_runs_that_are_too_large_together_are_logged_apart(level: int) -> None:
+    """An entry that no message can hold would stop the group."""
+
+    async def script(rig: RedisRig) -> None:
+        log = logged(rig)
+        count = TXN_BYTES_MAX // VALUE_BYTES_MAX + 2
+        transports = [rig.send("INCR total", f"SETRANGE k{n} {VALUE_BYTES_MAX - 1} x") for n in range(count)]
+        await rig.settle()
+        assert sorted(decoded(each.sent) for each in transports) == [[n + 1, VALUE_BYTES_MAX] for n in range(count)]
+        assert max(len(command.encode()) for command in log) < TXN_BYTES_MAX
+
+    on_a_leader(script, level=level)
+
+
+@LEVELS
+def test_a_rejected_run_is_dropped_once_its_client_has_gone(level: int) -> None:
+    """The client may have resent the run on another connection, and written newer values since."""
+
+    async def script(rig: RedisRig) -> None:
+        await rig.lock(b"held")
+        connection, _ = rig.connect()
+        connection.data_received(many("SET a old", "SET held 1"))
+        connection.connection_lost(None)
+        rig.send("SET a new")
+        await rig.settle()
+        assert await rig.call("GET a") == [b"new"]
+
+    on_a_leader(script, level=level)
 
 
 def test_a_log_entry_has_no_more_writes_than_its_limit() -> None:

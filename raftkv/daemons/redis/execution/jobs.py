@@ -176,7 +176,7 @@ class RunJob(PipelineJob):
         self.is_run = self.is_local = True
         self.keys = self.reads + self.prefetch
         self.identity = commands[0].identity
-        self.weight = len(commands)
+        self.weight = sum([32 if command.spec.is_costly else 1 for command in commands])
         if commands[0].kind is Kind.UPDATE:
             self.queue_keys = self.keys
 

@@ -387,7 +387,12 @@ class LocalStore:
         if not changes:
             return False
         if as_run and self.has_write_runs and not view.collections:
-            self.write_run(_steps_of(view, changes, shards), deliver, token)
+            run = WriteRun(_steps_of(view, changes, shards))
+            refusal = refuse(run, 0, self.machine.level)  # a batch may exceed what a message between replicas can hold
+            if refusal is not None:
+                deliver(token, refusal)
+            else:
+                self.write_run(run, deliver, token)
             return True
         parts: dict[int, Part] = {}
         for key, found in view.conditions.items():
@@ -433,9 +438,9 @@ class LocalStore:
             command = Put(*header, key, item.value, version)
         self.submit(command, deliver, token)
 
-    def write_run(self, steps: list[RunStep], deliver: Deliver, token: Any) -> None:
+    def write_run(self, run: WriteRun, deliver: Deliver, token: Any) -> None:
         self._role.flush_decisions()
-        self.submit(WriteRun(steps), deliver, token)
+        self.submit(run, deliver, token)
 
     def submit(self, command: Command, deliver: Deliver, token: Any) -> None:
         replica = self.replica

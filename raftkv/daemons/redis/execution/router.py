@@ -20,10 +20,10 @@ from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import CommandJob, Job, OperationJob, PipelineJob, RunJob
 from raftkv.daemons.redis.execution.local import LOAD_BYTES, LOAD_STEP, TooMuchToLoad, error_in, step_of
 from raftkv.daemons.redis.execution.view import View, check_value
-from raftkv.daemons.redis.wire.errors import can_forward, ends_pipeline, refusal_of
+from raftkv.daemons.redis.wire.errors import can_forward, ends_pipeline, refusal_of, timed_out
 from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
-from raftkv.machines.commands.keys import REMOVE, RunStep
+from raftkv.machines.commands.keys import REMOVE, RunStep, WriteRun
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import BadRequest, Busy, Conflict, RaftKVError, Timeout, TooLarge, Unavailable, WrongType
@@ -247,7 +247,7 @@ class Runs:
             if write is not None:
                 steps.append(step_of(command.shard, write.key, write.item, None))
         if len(steps) == len(commands) and self._local.has_write_runs:
-            self._local.write_run(steps, self._run_written, steps)
+            self._local.write_run(WriteRun(steps), self._run_written, steps)
         else:  # an MSET, or any run below cluster version 6, needs a transaction
             self._conflicts = 0
             self._commit_run()
@@ -285,6 +285,8 @@ class Runs:
         commands = self._commands
         if not error.definite or isinstance(error, Timeout) or (isinstance(error, Busy) and not is_out_of_space(error)):
             self._finish([error] * len(commands))
+        elif asyncio.get_running_loop().time() >= self._timeout.deadline_s:  # the client may have resent the run
+            self._finish([timed_out()] * len(commands))
         elif len(commands) >= BULK_COMMANDS_MIN and (
             self._executor.redirect is None or all(self._local.leads_all(command.keys) for command in commands)
         ):
