@@ -65,7 +65,7 @@ def with_values(call: Call, *, on_a_line: bool) -> Call:
     from_stdin = [position for position in special if words[position] == b"-"]
     for position in special:
         if words[position].startswith(b"@"):
-            words[position] = _at_value(call, words[position], on_a_line)
+            words[position] = _at_value(call, position, on_a_line)
     if path is not None:
         from_stdin += [len(words)] * (path == "-")
         words.append(b"" if path == "-" else _read_file(path))
@@ -99,12 +99,15 @@ def _refuse_former_forms(call: Call, on_a_line: bool) -> None:
         )
 
 
-def _at_value(call: Call, word: bytes, on_a_line: bool) -> bytes:
+def _at_value(call: Call, position: int, on_a_line: bool) -> bytes:
+    word = call.words[position]
     if on_a_line:
         return word[1:] if word.startswith(b"@@") else _read_file(os.fsdecode(word[1:]), "; quote a literal @ value")
     literal = "pass it on standard input, as -" if call.command.takes_program else "put -- before the value"
+    is_last = position == len(call.command.arguments) - 1  # --file stands only for that one
+    file = "use --file PATH" if is_last else "write - and redirect standard input"
     raise UsageError(
-        f"{call.command.name}: a value that begins with @ is ambiguous; to read a file, use --file PATH; "
+        f"{call.command.name}: a value that begins with @ is ambiguous; to read a file, {file}; "
         f"to store the text itself, {literal}"
     )
 
