@@ -157,10 +157,11 @@ class SortedSource:
     async def differences(self, stored: Side) -> AsyncGenerator[Difference, None]:
         """Yield what would make the `stored` pairs equal to the source, including their expiry times."""
         source = Side(self.prefix, self.batches(), stored.collections)
+        is_database_0 = self._redis_database == 0 and not self.prefix.startswith(DATABASES_PREFIX)
         async with aclosing(matches(stored, source, skips_equal=True)) as batches:
             async for batch in batches:
                 for match in batch:
-                    if self._redis_database == 0 and (self.prefix + match.name).startswith(DATABASES_PREFIX):
+                    if is_database_0 and (self.prefix + match.name).startswith(DATABASES_PREFIX):
                         continue
                     if not await is_equal(stored, source, match) or _has_other_expiry(match):
                         yield Difference(*match)

@@ -199,7 +199,7 @@ class Renaming:
     def _key(self, record: Record) -> bytes:
         at = record.database_bytes
         if at and self._is_in_database:
-            raise Unreadable(f"{record.place} already belongs to a Redis database: omit --db")
+            raise Unreadable(f"{record.place} keeps its database, so --db needs a URL that ends with /0")
         name = record.key[at:].removeprefix(self._database)
         if self._database:
             has_database = len(name) < len(record.key)

@@ -139,6 +139,17 @@ def test_one_database_keeps_its_number_and_the_prefix_applies_within_it(cli, sou
     assert (cli(f"import {url(source, '/0')} --prefix new/ --prune --yes")[0], target.keys()) == (0, [b"new/zero"])
 
 
+def test_db_takes_database_0_into_another(cli, source, target):
+    source.set("zero", 0)
+    in_db(source, 1).set("one", 1)
+    in_db(target, 2).set("extra", 1)
+    code, _, said = cli(f"import {url(source)} --db 2 --prune --all --yes")
+    assert code == 2 and "ends with /0" in said
+    assert cli(f"diff '' --db 2 --file {url(source, '/0')} --keys")[:2] == (9, "- extra\n+ zero\n")
+    assert cli(f"import {url(source, '/0')} --db 2 --prune --all --yes")[0] == 0
+    assert (target.keys(), in_db(target, 2).keys()) == ([], [b"zero"])
+
+
 def test_a_user_that_can_only_read_suffices(cli, source, target, monkeypatch):
     fill(source)
     in_db(source, 1).set("k", "v")
