@@ -17,6 +17,7 @@ from raftkv.daemons.replica.timeline import PENDING, Batch, Timeline
 from raftkv.daemons.replica.waiting import Deliver, Waiter
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import WriteRun
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
 from raftkv.raft import errors as refusal
@@ -95,6 +96,8 @@ class WriteQueue:
         """While this is set, it gets each command and its size, and returns a refusal if that must not be logged."""
         self.commands_max = BATCH_COMMANDS_MAX
         """A role may lower this, if its commands can be expensive to apply."""
+        self.weighs_commits = False
+        """While this is set, each write of a transaction counts as a command. Pipelined writes may be transactions."""
         self.preface: Callable[[], Command | None] | None = None
         """While this is set, it may return a command that precedes all others in the next entry."""
         self._client_queued_ms = 0
@@ -199,7 +202,7 @@ class WriteQueue:
         """Propose the queued commands, in as many entries as they need and `may_propose` allows."""
         while self._encoded and self.may_propose():
             count = len(self._encoded)
-            if self._pending_weight > self.commands_max or self._pending_bytes > BATCH_BYTES_MAX:
+            if self._pending_weight > self.commands_max or self._pending_bytes > BATCH_BYTES_MAX or self.weighs_commits:
                 count = self._fitting()
             self._last_count, self._seen = count, 0
             encoded, self._encoded = self._encoded[:count], self._encoded[count:]
@@ -235,7 +238,11 @@ class WriteQueue:
         total_bytes = weight = 0
         for count, encoded in enumerate(self._encoded):
             total_bytes += len(encoded)
-            weight += _weight(self.commands[count])
+            command = self.commands[count]
+            if self.weighs_commits and type(command) is TxnCommit:
+                weight += sum(len(part.writes) for part in command.parts)
+            else:
+                weight += _weight(command)
             if (total_bytes > BATCH_BYTES_MAX or weight > self.commands_max) and count:
                 return count
         return len(self._encoded)

@@ -63,10 +63,12 @@ class LeaderTerm:
             self._tasks.start(self._trim(), "trimmer")
         if self._is_trimming:
             self._replica.writes.commands_max = commands_max(self._machine)
+            self._replica.writes.weighs_commits = bool(self._machine.shards.journals.retaining)
 
     def close(self) -> None:
         self._tasks.cancel()
         self._replica.writes.commands_max = BATCH_COMMANDS_MAX
+        self._replica.writes.weighs_commits = False
         self.reserve.close()
         self._follower.close()
         self.moves.close()

@@ -155,6 +155,19 @@ def test_a_log_entry_has_no_more_writes_than_its_limit() -> None:
     on_a_leader(script)
 
 
+def test_runs_that_are_transactions_keep_that_limit_under_a_rule() -> None:
+    async def script(rig: RedisRig) -> None:
+        replica = rig.rig.replica
+        replica.writes.commands_max, replica.writes.weighs_commits = 4, True
+        before = replica.raft.last_index
+        transports = [rig.send(*(f"SET {name}{number} 1" for number in range(3))) for name in "ab"]
+        await rig.settle()
+        assert [decoded(each.sent) for each in transports] == [[b"OK"] * 3] * 2
+        assert replica.raft.last_index == before + 2
+
+    on_a_leader(script, level=5)
+
+
 @pytest.mark.parametrize("error", [Locked(b"t" * 16), OutcomeUnknown("this write")])
 def test_commands_behind_a_failure_are_refused(error: Exception) -> None:
     async def script(rig: RedisRig) -> None:

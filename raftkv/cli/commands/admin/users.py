@@ -200,7 +200,8 @@ def _grant(call: Call) -> tuple[int, bytes]:
     if bits & CHANNEL or not bits & BY_PREFIX:
         raise UsageError(f"{command}: --db applies only to read and write; channels belong to no database")
     check_in_database_0(call, prefix)
-    return bits, database_prefix(call) + prefix
+    start = database_prefix(call)
+    return bits, start + prefix.removeprefix(start)
 
 
 def _row(grant: Grant) -> GrantRow:
