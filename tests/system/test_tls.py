@@ -179,7 +179,7 @@ def test_who_is_not_let_in_is_told_at_once(wrong: str, program: str, secured: Se
         ),
     }[wrong]
     words = ["get", "k"] if program == "raftkv-kv" else ["query"]
-    settings: dict[str, Any] = files.environment
+    settings: dict[str, Any] = {name: path or None for name, path in files.environment.items()}
     refused = secured.run(program, *words, RAFTKV_TIMEOUT=NO_TIMEOUT, **settings)
     assert (refused.code, refused.out, refused.err.count("\n")) == (1, b"", 1)
     assert f"{secured.cluster.controller_addresses[0]} {text}" in refused.err

@@ -52,9 +52,7 @@ def test_commands_and_their_errors(tmp_path: Path) -> None:
         assert await rig.ask("") == []
         assert await rig.ask("frob") == ["unknown command frob; `help` lists the commands"]
         assert await rig.ask("timing") == ["unknown command timing; did you mean \\timing?"]
-        assert await rig.ask("get") == [
-            "Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot] [--no-atomic] [--at-version N]"
-        ]
+        assert await rig.ask("exists") == ["Exists needs more arguments: usage: Exists KEY … [--no-atomic]"]
         assert (await rig.ask('put k "\\q"'))[0].startswith("column 8: unknown escape \\q")
         assert await rig.ask("get k --pipeline 3") == [
             "--pipeline is allowed only on the command line of raftkv-kv, not in a script or shell"
@@ -330,7 +328,7 @@ def test_watch_repeats_a_command_until_ctrl_c(tmp_path: Path) -> None:
             os.kill(os.getpid(), signal.SIGINT)
             await rig.until_last(PROMPT)
             await rig.ask("get n")  # what the second round repeats
-        for wrong in ("\\watch 0 get n", "\\watch 1 frob", "\\watch 1 exit", "\\watch 1 \\timing", "\\watch 1 get"):
+        for wrong in ("\\watch 0 get n", "\\watch 1 frob", "\\watch 1 exit", "\\watch 1 \\timing", "\\watch 1 ttl"):
             assert len(await rig.ask(wrong)) == 1, wrong
 
     play(tmp_path, dialogue)

@@ -37,7 +37,7 @@ def test_everything_follows_the_switch(prod: Fakes, tmp_path: Path) -> None:
         assert os.environ["RAFTKV_CONTEXT"] == "prod"
         assert "no previous command" in (await rig.ask("\\watch", PROD))[0]
         assert await rig.ask("\\c", PROD) == ["* prod  (protected) p:1"]
-        assert "protected" in (await rig.ask("delete a;", PROD))[0]
+        assert "cluster prod (protected)" in (await rig.ask("\\watch 1 delete --all", PROD))[0]
         await rig.ask("put second 2", PROD)
         await rig.ask("\\c -")
         await rig.ask("put third 3")

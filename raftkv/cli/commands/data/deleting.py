@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
-from raftkv.cli.commands.data.key_hints import hint_at_escapes, hint_at_glob
+from raftkv.cli.commands.data.key_hints import about_escapes, hint_at_escapes, hint_at_glob, looks_escaped
 from raftkv.cli.commands.data.options import BOUNDS, IF_VERSION, KEYS_IN_FLIGHT, bounds_of, check_if_version
 from raftkv.cli.commands.data.ranges import count_range, partial_failure, sample_keys
 from raftkv.cli.commands.data.undo.deletions import preview_undo, with_undo_hint, with_undo_hint_for_keys
@@ -37,7 +37,8 @@ async def delete(session: Session, call: Call) -> Result:
         raise UsageError("Delete --if-version takes one key; for several, use one Delete each in a transaction")
     txn = session.open_transaction(call.options)
     await check_if_version(session, call, txn)
-    patterns = {key for at, key in enumerate(call.words) if key.endswith(b"*") and not call.is_literal(at)}
+    doubtful = call.words[: len(call.words) - call.literal]
+    patterns = {key for key in doubtful if key.endswith(b"*") or looks_escaped(key)}
     if txn is not None:
         for key in sorted(patterns):
             if await session.look_up(call.options, key) is None:
@@ -139,10 +140,14 @@ def _selection(call: Call, prefix: bytes) -> dict[str, Any]:
 
 
 def _refuse_pattern(call: Call, text: bytes, advice: str) -> None:
-    """Raise if a key or prefix that matched nothing ends like a glob pattern, because its keys are still there."""
+    """Raise if a key or prefix that matched nothing looks like a glob pattern or escaped: the intended keys remain."""
     if text.endswith(b"*"):
-        problem = f"{show_word(text)} matches no key, because it is not a glob pattern"
-        raise LocalFailure(f"{call.command.name}: {problem}; {advice}", ExitCode.NOT_FOUND)
+        problem = f"{show_word(text)} matches no key, because it is not a glob pattern; {advice}"
+    elif looks_escaped(text):
+        problem = about_escapes(text)
+    else:
+        return
+    raise LocalFailure(f"{call.command.name}: {problem}", ExitCode.NOT_FOUND)
 
 
 def _prefix_to_delete(call: Call) -> bytes:
@@ -187,8 +192,8 @@ DELETE = Command(
     (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
     (*_PREFIX_OPTIONS, IF_VERSION),
     "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
-    "A missing key is not an error, except that a key or prefix that ends with * and matches nothing exits with 4.\n"
-    "Outside a transaction, deleting several keys is not atomic.\n"
+    "A missing key is not an error, but the exit code is 4 if it, or a prefix without keys, ends with * or has an\n"
+    "escape such as \\xff. Outside a transaction, deleting several keys is not atomic.\n"
     "In scripts and the shell, quote a key that looks like shell syntax, such as a;, &&, $KEY, #1, >f or |.",
     ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),
     writes=True,

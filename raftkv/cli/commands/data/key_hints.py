@@ -31,9 +31,17 @@ def hint_at_absent_key(program: str, key: bytes) -> None:
 
 def hint_at_escapes(program: str, key: bytes) -> None:
     """Print a hint if `key` seems to come from Scan's plain output."""
-    if _ESCAPE.search(key):
-        advice = "`scan --keys --null` prints exact keys, for `xargs -0`"
-        note(f"{program}: no key matches {printable(key)}, which looks escaped but is taken literally; {advice}")
+    if looks_escaped(key):
+        note(f"{program}: {about_escapes(key)}")
+
+
+def looks_escaped(key: bytes) -> bool:
+    return _ESCAPE.search(key) is not None
+
+
+def about_escapes(key: bytes) -> str:
+    advice = "`scan --keys --null` prints exact keys, for `xargs -0`"
+    return f"no key matches {printable(key)}, which looks escaped but is taken literally; {advice}"
 
 
 def hint_if_absent(session: Session, key: bytes, existed: bool) -> bool:

@@ -113,8 +113,8 @@ def test_a_dead_group_gives_a_marked_partial_answer() -> None:
 def test_names_are_shown_only_to_users_who_may_read_them() -> None:
     with sharded(shards=1, groups=1) as cluster:
         cluster.fill({b"open/{tag}": bytes(9), b"secret/{tag}": bytes(99)})
-        some, every = cluster.user("some", "monitor", "read open/"), cluster.user("every", "monitor", 'read ""')
-        reader = cluster.user("reader", 'read ""')
+        some, every = cluster.user("some", "monitor", "read open/"), cluster.user("every", "monitor", "read")
+        reader = cluster.user("reader", "read")
         cluster.user("root", "admin")
         cluster.ok("auth on")
         for login, tag, keys in ((some, None, [None, "open/{tag}"]), (every, "tag", ["secret/{tag}", "open/{tag}"])):

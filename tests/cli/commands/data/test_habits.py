@@ -117,9 +117,10 @@ def test_xargs_deletes_what_a_read_loop_misses(shared_cluster) -> None:
     addresses = shared_cluster.addresses
     with raftkv.connect(addresses, timeout_s=HANG_S) as kv:
         kv.put_many(dict.fromkeys(["u:José", "u:a\nb ", b"u:\xff", "u:plain"], ""))
-        loop = bash('raftkv-kv scan --keys u: | while read -r k; do raftkv-kv delete "$k"; done', addresses)
-        assert (loop.count("looks escaped"), loop.count("OK\n"), kv.count("u:")) == (3, 4, 3)
-        assert "not a glob pattern" in bash("raftkv-kv delete 'u:*'", addresses)
+        delete = 'raftkv-kv delete "$k" || echo "exit $?"'
+        loop = bash(f"raftkv-kv scan --keys u: | while read -r k; do {delete}; done", addresses)
+        assert (loop.count("looks escaped"), loop.count("exit 4\n"), kv.count("u:")) == (3, 3, 3)
+        assert "not a glob pattern" in bash("raftkv-kv delete 'u:*' || test $? = 4", addresses)
         pipeline = "raftkv-kv scan --keys --null u: | xargs -0 raftkv-kv -o json delete --"
         assert (bash(pipeline, addresses), kv.count("u:")) == ('{"ok": true, "deleted": 3}\n', 0)
 
