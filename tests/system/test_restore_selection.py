@@ -108,7 +108,7 @@ def test_refusal_writes_nothing(restore, redis, options, code, complaint):
         ("--key db/host --into ''", "--strip-prefix"),
         ("--only db/ --into ''", "--strip-prefix"),
         ("--only db/ --only '' --overwrite", "--all"),
-        (r"--only '\xffredis-db2:'", "--db 2"),
+        (r"--only '\xffredis-db2:'", "--all --db 2"),
     ],
 )
 def test_a_likely_mistake_names_the_explicit_form(ctl, options, form):
