@@ -170,7 +170,8 @@ class MultiGet:
     # ---- requests
 
     async def _fetch(self, keys: list[bytes], entries: dict[bytes, Value | Absent], flags: int = NO_FLAGS) -> bool:
-        return await self._ask(Gets, keys, _entries, self._get_each, entries, flags)
+        decode = _entries_without_values if self._name == "exists" else _entries
+        return await self._ask(Gets, keys, decode, self._get_each, entries, flags)
 
     async def _versions(self, keys: list[bytes]) -> dict[bytes, int]:
         versions: dict[bytes, int] = {}
@@ -218,10 +219,11 @@ class MultiGet:
     async def _get(self, key: bytes) -> Value | Absent:
         request = Get(self._flags, shard_of(key, self._shards), key)
         try:
-            return await self._read_at_leader(self._cluster.call(self._name, key), request, decode_entry)
+            entry = await self._read_at_leader(self._cluster.call(self._name, key), request, decode_entry)
         except WrongType as error:
             error.key = key
             raise
+        return _without_value(entry) if self._name == "exists" else entry
 
     async def _get_each(self, keys: list[bytes]) -> list[Value | Absent]:
         return await gather_ordered((self._get(key) for key in keys), KEYS_AT_ONCE)
@@ -239,6 +241,15 @@ class MultiGet:
 
 def _entries(body: list[Any]) -> list[Value | Absent]:
     return list(map(decode_entry, body))
+
+
+def _entries_without_values(body: list[Any]) -> list[Value | Absent]:
+    return [_without_value(decode_entry(each)) for each in body]
+
+
+def _without_value(entry: Value | Absent) -> Value | Absent:
+    """`existing` may have to fetch values, but its memory must not grow with them."""
+    return Value(b"", entry.version) if isinstance(entry, Value) else entry
 
 
 def _all_of(kind: type[T], body: list[Any]) -> list[T]:

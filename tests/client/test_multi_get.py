@@ -171,6 +171,15 @@ def test_without_a_snapshot_the_error_names_the_option(reader, method, monkeypat
     assert reader.read(method, keys, atomic=False) == set(keys)
 
 
+def test_existing_keeps_no_values_of_a_snapshot(reader, monkeypatch):
+    monkeypatch.setattr(multi_get, "TXN_KEYS_MAX", 1)
+    keys = [reader.a, reader.b]
+    reader.do(reader.writer.put_many(dict.fromkeys(keys, b"large")))
+    read = multi_get.MultiGet(reader.kv._cluster, reader.kv._read, reader.kv._read, keys, is_pinned=False)
+    assert set(reader.do(read.existing(True))) == set(keys) and reader.sent["snapshot"] == 1
+    assert [entry.value for entry in read._entries.values()] == [b"", b""]
+
+
 @pytest.mark.parametrize("keys_max", [1, 10])
 def test_collections_exist_but_have_no_value(reader, monkeypatch, keys_max):
     monkeypatch.setattr(multi_get, "TXN_KEYS_MAX", keys_max)

@@ -94,12 +94,17 @@ async def leave(session: Session, call: Call) -> Result:
         await complete_rules(session, call)
         return result
     gids, force = parse_gids(call.words), bool(call.options.get("force"))
-    from raftkv.protocol.errors import NoSuchGroup
+    from raftkv.protocol.errors import HandshakeRefused, LastGroup, NoSuchGroup, Unavailable
 
     client = session.controllers(call.options)
     rules = None if force else await known_rules(session, call)
-    before, policy = await client.query() if force or rules else None, await policy_of(session, call.options)
+    before, policy = await client.query() if rules != [] else None, await policy_of(session, call.options)
     is_last = before is not None and before.groups.keys() == set(gids)
+    if is_last and rules is None and not force:  # the group is slow, and it must respond before it can leave anyway
+        try:
+            rules = await session.kv(call.options).retention()
+        except (Unavailable, HandshakeRefused) as error:
+            raise LastGroup(gids[0]) from error
     if is_last and rules:
         raise LocalFailure(
             "Leave: the last group can't leave while it has retention rules, whose old values would be lost; nothing "
@@ -113,7 +118,7 @@ async def leave(session: Session, call: Call) -> Result:
         raise LocalFailure(
             f"Leave: {error}; if the group has already left, `Wait` waits for its shards to finish migrating"
         ) from None
-    if before is not None and is_last:  # only with --force
+    if before is not None and is_last and force:
         lost = f"shards {ranges([shard for shard, gid in enumerate(before.owners) if gid])} were declared lost"
         note(f"{session.settings.program}: {lost}, with all their data and any retention rules")
     await note_scale(session, call.options, policy, config)

@@ -97,7 +97,15 @@ def test_differing_times_are_reported_and_fixed_by_the_longest(cluster):
     assert "INCOMPLETE" not in cluster.ok("retain")
 
 
-def test_the_last_group_cannot_leave_with_rules(cluster):
+@pytest.mark.parametrize("delay_s", [0, 2])
+def test_the_last_group_cannot_leave_with_rules(cluster, monkeypatch, delay_s):
+    retention = RaftKV.retention
+
+    async def slowly(*arguments):
+        await asyncio.sleep(delay_s)
+        return await retention(*arguments)
+
+    monkeypatch.setattr(RaftKV, "retention", slowly)
     cluster.ok("retain app/ 1h")
     assert "retention" not in cluster.ctl("leave 2").err
     ran = cluster.ctl("leave 1")
