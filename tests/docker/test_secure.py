@@ -76,8 +76,8 @@ def test_the_compose_cluster_admits_only_users(engine: None) -> None:
         for container in ("controller-0", "shardkv3-2", "coordinator-1"):
             stack.out("docker", "exec", container, "raftkv", "health")
         assert "admin" in stack.out("docker", "exec", "controller-0", "raftkv-ctl", "users")
-        nobody = ("-e", "RAFTKV_USER=", "-e", "RAFTKV_PASSWORD_FILE=")
-        refused = stack.run("docker", "exec", *nobody, "kv", "raftkv-kv", "get", "k")
+        nobody = ("env", "-u", "RAFTKV_USER", "-u", "RAFTKV_PASSWORD_FILE")
+        refused = stack.run("docker", "exec", "kv", *nobody, "raftkv-kv", "get", "k")
         assert (refused.returncode, refused.stdout) == (1, "")
         for container, path in (("kv", "/client/admin.secret"), ("controller-0", f"{INSTALLED}/cluster.key")):
             assert stack.out("docker", "exec", container, "stat", "-c", "%U %a", path) == "raftkv 600\n"

@@ -11,7 +11,7 @@ from tests.docker import stack
 
 FILES = ("compose.yaml", "tls.yaml", "scale.yaml", "scale-tls.yaml")
 WITH_TLS = [word for name in FILES for word in ("-f", f"compose/{name}")]
-NO_FILES = [word for name in ("CERT", "KEY", "CA") for word in ("-e", f"RAFTKV_TLS_{name}=")]
+NO_FILES = ("env", "-u", "RAFTKV_TLS_CERT", "-u", "RAFTKV_TLS_KEY", "-u", "RAFTKV_TLS_CA")
 
 
 def services(name: str) -> set[str]:
@@ -44,7 +44,7 @@ def test_everything_speaks_tls(cluster: None) -> None:
         assert curl("/v1/kv/key8") == "8 200"
     for container in ("controller-0", "shardkv3-2", "coordinator-1"):
         assert container.split("-")[1] in stack.out("docker", "exec", container, "raftkv", "health")
-    plain = stack.run("docker", "exec", *NO_FILES, "kv", "raftkv-kv", "get", "key8")
+    plain = stack.run("docker", "exec", "kv", *NO_FILES, "raftkv-kv", "get", "key8")
     assert (plain.returncode, plain.stdout) == (1, "")
     assert "requires TLS; specify --tls-cert, --tls-key and --tls-ca" in plain.stderr
     assert stack.run("docker", "exec", "kv", "cat", "/tls/ca.key").returncode != 0
