@@ -103,7 +103,7 @@ LIKELY_SEEDS = {
     "mark not saved at startup": 2,
     "doubt forgotten by a restart": 13,
     "log truncated before the doubt is durable": 13,
-    "tables checked before their checksums are taken": 7,
+    "tables checked before their checksums are taken": 5,
     "prepared range doesn't block writes": 4,
     "one-group outcome not kept": 5,
     "read-only check ignores prepared inserts": 7,
