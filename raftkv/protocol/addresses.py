@@ -51,6 +51,15 @@ def is_ip_address(host: str) -> bool:
     return False
 
 
+def is_loopback(ip_address: str) -> bool:
+    """Whether a socket's address is one that only this machine can reach. A host name is not: resolve it first."""
+    with Suppress(OSError, ValueError):
+        return _socket.inet_pton(_socket.AF_INET, ip_address.removeprefix("::ffff:"))[0] == 127
+    with Suppress(OSError, ValueError):
+        return _socket.inet_pton(_socket.AF_INET6, ip_address) == bytes(15) + b"\x01"
+    return False
+
+
 def is_any_host(host: str) -> bool:
     """Whether a listener's host stands for all addresses of its machine.
 

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.protocol.addresses import format_address, is_any_host, listening_hosts, parse_address, parse_addresses
+from raftkv.protocol.addresses import (
+    format_address,
+    is_any_host,
+    is_loopback,
+    listening_hosts,
+    parse_address,
+    parse_addresses,
+)
 from raftkv.protocol.errors import BadRequest
 
 
@@ -13,6 +20,12 @@ def test_good_addresses() -> None:
     assert parse_address("[::1]:1") == ("::1", 1)
     assert format_address(*parse_address("[::1]:65535")) == "[::1]:65535"
     assert parse_addresses(["a:1", " b:2 ", "a:1"]) == ("a:1", "b:2")
+
+
+def test_only_loopback_ip_addresses_count_as_loopback() -> None:
+    assert all(map(is_loopback, ["127.0.0.1", "127.9.8.7", "::1", "0:0::1", "::ffff:127.0.0.1"]))
+    others = ["0.0.0.0", "::", "10.0.0.1", "::ffff:10.0.0.1", "fe80::1%eth0", "localhost", "127.example.com", ""]
+    assert not any(map(is_loopback, others))
 
 
 def test_where_a_listener_is() -> None:
