@@ -190,6 +190,7 @@ def _replica_options(function: F) -> F:
         log_options,
         option("--supervision", hidden=True),
         option("--cluster-key", metavar="FILE", help="Key that daemons prove to each other; see `raftkv secure`."),
+        option("--insecure", is_flag=True, help="Allow listening beyond loopback without TLS and authentication."),
         option(
             "--audit-log",
             metavar="FILE",
@@ -242,8 +243,7 @@ def tls_options(function: F) -> F:
 @option(
     "--auth",
     type=click.Choice(["off", "on"]),
-    default="off",
-    help="Authentication mode of a new cluster; `raftkv-ctl auth` changes it later.",
+    help="Authentication mode of a new cluster: by default on with --cluster-key. `raftkv-ctl auth` changes it later.",
 )
 def controller(**options: Any) -> int:
     """Run one controller replica. The controllers manage the shard map.
@@ -324,7 +324,7 @@ def _run(*, supervision: str | None, **options: Any) -> int:
         raise UsageError(f"{options['role']}: {error}") from None
     from raftkv.daemons.process import run_daemon
 
-    return int(run_daemon(checked, on_ready=say_ready, key_file=options["cluster_key"]))
+    return int(run_daemon(checked, on_ready=say_ready))
 
 
 def daemon_options(
@@ -333,6 +333,8 @@ def daemon_options(
     """Read the files that the options name. Raise BadOptions, BadRequest or UsageError."""
     key = ClusterKey.load(cluster_key) if cluster_key else None
     tls = daemon_tls(tls_cert, tls_key, tls_ca, options["tls_clients"] == "optional")
+    if options["role"] == "controller" and options["auth"] is None:
+        options["auth"] = "off" if key is None else "on"
     return DaemonOptions(**options, tls=tls, cluster_key=key)
 
 

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.access.freshness import warn_if_exposed
+from raftkv.daemons.access.exposure import Guard
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files, warn_of_expiry
 from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
@@ -42,7 +42,7 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
-from raftkv.protocol.levels import PRESENT, Release
+from raftkv.protocol.levels import PRESENT, SECURE_LEVEL, Release
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.requests.cluster import Forwards, GetHealth, GetStatus, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
@@ -118,6 +118,7 @@ class Daemon:
         self._disk = disk
         self._engine_factory = engine_factory
         self._fatal = fatal
+        self._guard = Guard(options.name, options, fatal)
         self._failpoints = failpoints or Failpoints()
         self._loop = asyncio.get_running_loop()
         self.slow_log = SlowLog(options.name, options.slow_threshold_s, clock or self._loop.time)
@@ -161,7 +162,7 @@ class Daemon:
             on_formed=lambda membership, hello: founding.group_formed(membership, hello),
             fatal=lambda text: self._fatal(text if isinstance(text, ForGood) else ForGood(text)),
         )
-        founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
+        founding: Founding = Founding(options, store, self._peers, self._guard, self._tasks, self._rng, self._begin)
         handlers = self._own_handlers() | self._refusals()
         self._dispatcher = Dispatcher(options.name, handlers, machine.codec, self.logins, None)
         self._service: Service = Service(
@@ -177,7 +178,7 @@ class Daemon:
             self._begin()
         self._peers.start()
         if options.cluster_key is None:
-            warn_if_exposed(options, is_on=False)
+            self._guard.warn(is_auth_on=False)
         if followed_files(options):
             self._tasks.start(follow_files(options.name, options), "follow-files")
         if options.tls is not None:
@@ -211,6 +212,9 @@ class Daemon:
             store.require_key(options.cluster_key is not None)
         elif store.identity.requires_key and options.cluster_key is None:
             self._fatal(ForGood(f"{options.name}: the cluster requires authentication; start with --cluster-key"))
+        if store.identity.level.number >= SECURE_LEVEL and self._guard.hazards().without_auth:
+            store.require_key(True)  # it may have missed `auth on`, so the mode is judged once the table is current
+        self._guard.check(store.identity.level.number, store.identity.requires_key)
         return store
 
     def _own_handlers(self) -> Handlers:
@@ -310,6 +314,7 @@ class Daemon:
             self.machine,
             peers=self._peers,
             logins=self.logins,
+            guard=self._guard,
             view=self._view,
             events=self.events,
             tasks=self._tasks,
@@ -421,6 +426,7 @@ class Daemon:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
         of_role = unformed_status(self.options.role) if self.role is None else self.role.status(shows_secrets)
         status = self._reporter.report(self.replica, self.readiness(), of_role, self._loop.time())
+        status["exposure"] = self._guard.status(self.logins.is_on)
         if self._redis is not None and self.options.supervision is not None and self._redis.is_able:
             status["takes_redis"] = True
         return status

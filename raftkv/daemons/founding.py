@@ -11,6 +11,7 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 
+from raftkv.daemons.access.exposure import Guard
 from raftkv.daemons.control import CONTROLLERS_GID, control, known_controllers
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.map_follower import RETRY_S, open_controller
@@ -43,6 +44,7 @@ class Founding:
         options: DaemonOptions,
         store: Store,
         peers: Peers,
+        guard: Guard,
         tasks: Tasks,
         rng: random.Random,
         begin: Callable[[], None],
@@ -50,6 +52,7 @@ class Founding:
         self._options = options
         self._store = store
         self._peers = peers
+        self._guard = guard
         self._tasks = tasks
         self._rng = rng
         self._begin = begin
@@ -75,7 +78,9 @@ class Founding:
         store = self._store
         if self._joining:
             return
-        if hello is None and self._options.role != "controller" and self._founders != membership.stores:
+        if hello is None and self._options.role == "controller":
+            self._guard.check_creation()
+        elif hello is None and self._founders != membership.stores:
             self._first = membership
             if self._founding is None:
                 self._founding = self._tasks.start(self._found(), "founding")
@@ -150,6 +155,7 @@ class Founding:
             else:
                 cluster_id = channel.server_hello.cluster_id
                 channel.close()
+                self._guard.check(channel.server_hello.level, store.identity.requires_key)
                 if cluster_id and not store.identity.cluster_id:
                     store.set_cluster_id(cluster_id)
                     log.info("%s: joined cluster %s", self._options.name, cluster_id.hex())

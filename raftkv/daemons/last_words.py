@@ -32,6 +32,11 @@ class Contradicted(ForGood):
     fault = Fault.CONTRADICTED
 
 
+class Unsafe(ForGood):
+    __slots__ = ()
+    fault = Fault.UNSAFE
+
+
 def fault_of(text: str) -> Fault:
     """Return the kind of failure that a daemon's last words stand for. A node rebuilds only for some kinds."""
     return text.fault if isinstance(text, ForGood) else Fault.CRASHED

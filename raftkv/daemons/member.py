@@ -10,7 +10,8 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
+from raftkv.daemons.access.exposure import Guard
+from raftkv.daemons.access.freshness import confirm_table, controllers_are_open
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.context import Context
@@ -66,6 +67,7 @@ class Member:
         *,
         peers: Peers,
         logins: Logins,
+        guard: Guard,
         view: ControllerView,
         events: EventLog,
         tasks: Tasks,
@@ -80,6 +82,8 @@ class Member:
         self._raft_role = "follower", 0
         self._options = options
         self._logins = logins
+        self._guard = guard
+        self._store = store
         self._peers = peers
         self._kv = machine if isinstance(machine, KvMachine) else None
         raft = _raft_of(options, store, rng)
@@ -132,7 +136,11 @@ class Member:
             else partial(controllers_are_open, options, self.replica.store)
         )
         await confirm_table(self._logins, self.replica, is_open)
-        warn_if_exposed(options, is_on=self._logins.is_on)
+        self._check_exposure()
+        self._guard.warn(self._logins.is_on)
+
+    def _check_exposure(self) -> None:
+        self._guard.check(self._store.identity.level.number, self._logins.is_on)
 
     def _transfer(self, client: ClientConnection, request_id: int, request: Transfer) -> None:
         target, voters = request.target, self.replica.raft.membership.voters
@@ -152,6 +160,7 @@ class Member:
 
     def applied(self) -> None:
         self._logins.applied()
+        self._check_exposure()
         if not self.is_serving and self._floor.is_reached:
             self._failpoints.pass_by("replica applied floor", self._serve)
         self.role.applied()

@@ -86,6 +86,8 @@ class DaemonOptions:
       certificate.
     - With `cluster_key` the daemon proves to others that it belongs to the cluster. With `auth` "on", controllers
       create a new cluster with authentication on. `audit_log` is the file for audit records.
+    - `exposed` are the listeners beyond loopback, which the process determines when it starts. With `insecure` they
+      need neither TLS nor authentication.
     - Requests and log writes that take `slow_threshold_s` or longer are recorded as slow.
     - With `accept_log_tail` a replica whose log is doubtful votes like any other.
     - `zone` names the machine's failure domain. The daemon only reports it.
@@ -123,6 +125,8 @@ class DaemonOptions:
     tls_clients: str = "require"
     cluster_key: ClusterKey | None = None
     auth: str = "off"
+    exposed: tuple[str, ...] = ()
+    insecure: bool = False
     audit_log: str | None = None
     watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
     notify_keyspace_events: str | None = None

@@ -9,21 +9,19 @@ The process exits even if shutdown fails: `os._exit` waits neither for threads n
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import platform
-import stat
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv import __version__
 from raftkv.daemons import garbage, stalls
 from raftkv.daemons.access import audit_file
+from raftkv.daemons.access.exposure import with_exposed
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
@@ -51,11 +49,11 @@ STOP_S_MAX = 12.0
 """How long a stop may take. Then the process ends at once, because a disk that hangs would keep it forever."""
 
 
-def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], key_file: str | None = None) -> int:
+def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
     """Run until a signal or a failure ends the process.
 
     `on_ready` gets a line that says that the daemon is ready. It is called in a thread of its own, because it may write
-    to a pipe that nobody reads. `key_file` is the path that the cluster key was read from.
+    to a pipe that nobody reads.
     """
     fill_standard_descriptors()
     pipes = None if options.supervision is None else NodePipes()
@@ -68,18 +66,9 @@ def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], key_file
             open_audit_log(options.audit_log, options.name)
         except OSError as error:
             end(ForGood(f"{options.name}: can't open {audit_file.problem(options.audit_log, error)}"))
-    if key_file:
-        _warn_if_public(options.name, key_file)
     raise_limit()
     garbage.collect_rarely()
     return _runner(_main(options, on_ready, pipes))
-
-
-def _warn_if_public(name: str, key_file: str) -> None:
-    """A group may read the file: that is how Kubernetes and systemd share a secret with a service."""
-    with contextlib.suppress(OSError):
-        if Path(key_file).stat().st_mode & stat.S_IROTH:
-            log.warning("%s: --cluster-key %s is readable by all users; run `chmod o= %s`", name, key_file, key_file)
 
 
 def _runner(main: object) -> int:
@@ -97,7 +86,7 @@ def _kind_of_code() -> str:
 
 
 async def _main(options: DaemonOptions, on_ready: Callable[[str], None], pipes: NodePipes | None) -> int:
-    options = replace(options, code=_kind_of_code())
+    options = replace(await with_exposed(options), code=_kind_of_code())
     try:
         await _serve(options, on_ready, pipes)
     except StorageError as error:

@@ -46,6 +46,9 @@ GROUND: Final[Level] = PRESENT.level(0)
 
 FLOOR: Final[Level] = PRESENT.floor
 
+SECURE_LEVEL: Final = 6
+"""From this version on, a process that is open to the network exits, unless it has `--insecure`."""
+
 DATABASES_PREFIX: Final = b"\xffredis-db"
 """The keys that begin like this belong to Redis' databases beyond 0. No text in UTF-8 does."""
 

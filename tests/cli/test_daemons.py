@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,13 +22,22 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[DaemonOptions]:
     """The options of the daemons that were started (they end at once, with status 0)."""
     runs: list[DaemonOptions] = []
 
-    def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], key_file: str | None) -> int:
+    def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
         runs.append(options)
         on_ready(f"{options.name} is ready")
         return 0
 
     monkeypatch.setattr("raftkv.daemons.process.run_daemon", run_daemon)
     return runs
+
+
+@pytest.mark.parametrize(("given", "mode"), [([], "on"), (["--auth", "off"], "off")])
+def test_a_cluster_key_turns_authentication_on_unless_told_otherwise(
+    started: list[DaemonOptions], tmp_path: Path, given: list[str], mode: str
+) -> None:
+    (tmp_path / "key").write_text("k" * 32)
+    assert main._run_click([*CONTROLLER, "--cluster-key", str(tmp_path / "key"), *given]) == 0
+    assert [each.auth for each in started] == [mode]
 
 
 def test_a_controller(started: list[DaemonOptions], capsys: pytest.CaptureFixture[str]) -> None:

@@ -54,7 +54,6 @@ async def log_in_in_every_way(address: str, key: ClusterKey, authority: Authorit
 def test_records_reach_the_file_or_the_log_at_any_log_level(has_file: bool, tmp_path: Path) -> None:
     key, audit, metrics = tmp_path / "key", tmp_path / "audit", f"127.0.0.1:{free_port()}"
     key.write_text(new_secret())
-    key.chmod(0o644)
     authority = Authority(tmp_path / "ca")
     options = [
         *authority.issue("node").options, "--tls-clients", "optional", "--cluster-key", str(key), "--auth", "on",
@@ -77,7 +76,6 @@ def test_records_reach_the_file_or_the_log_at_any_log_level(has_file: bool, tmp_
         ("change", None), ("refusal", "app"), ("change", None), ("refusal", None), ("login", "app"),
     ]  # fmt: skip
     assert wrong not in daemon.log() + json.dumps(records)
-    assert daemon.log().count("is readable by all users") == 1
     assert {
         'raftkv_auth_mode{mode="on"} 1.0',
         'raftkv_auth_mode{mode="off"} 0.0',

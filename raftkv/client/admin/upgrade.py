@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.admin.status import SEE_NODES
 from raftkv.client.members import Asked, Group, View, groups_of, look
-from raftkv.protocol.levels import GROUND, too_old
+from raftkv.protocol.levels import GROUND, SECURE_LEVEL, too_old
+from raftkv.protocol.replies.nodes import by_hazard
 from raftkv.raft.level import Level
 
 if TYPE_CHECKING:
@@ -24,7 +25,8 @@ class DaemonRelease(NamedTuple):
     """What one daemon says of its release. `release` is None if the daemon doesn't answer.
 
     `place` is how operators write the daemon, such as 1/0 for replica 0 of group 1. `waits_for` is why the group that
-    it leads can't go to the controllers' level. `refuses` is set if it runs, but refuses the client.
+    it leads can't go to the controllers' level. `refuses` is set if it runs, but refuses the client. `hazard`
+    is what would make it exit at SECURE_LEVEL.
     """
 
     place: str
@@ -35,6 +37,7 @@ class DaemonRelease(NamedTuple):
     waits_for: str | None = None
     refuses: bool = False
     is_managed: bool = False
+    hazard: str = ""
 
     @property
     def group(self) -> str:
@@ -66,7 +69,7 @@ class Releases(NamedTuple):
         return Level(len(levels) - 1, levels[-1])
 
     def refusals(self, level: Level) -> list[str]:
-        """Return why the cluster can't go to `level` now: each daemon that is silent or too old, and what to do."""
+        """Return why the cluster can't go to `level` now: the silent, old and unsafe daemons, and what to do."""
         found = []
         for daemon in self.daemons:
             if daemon.refuses:
@@ -75,6 +78,8 @@ class Releases(NamedTuple):
                 found.append(f"{daemon} is silent: {SEE_NODES if daemon.is_managed else 'start it again'}")
             elif len(daemon.levels) <= level.number:
                 found.append(f"{too_old(str(daemon), daemon.release, level)}: restart it with that")
+        if level.number >= SECURE_LEVEL:
+            found += by_hazard((daemon.address, daemon.hazard) for daemon in self.daemons)
         return found
 
     def silent(self) -> list[DaemonRelease]:
@@ -118,4 +123,5 @@ def _release(place: str, address: str, answer: StatusReply | None, view: View) -
         return DaemonRelease(place, address, refuses=address in view.refusals, is_managed=view.is_managed)
     levels = tuple(map(str, answer["levels"]))
     waits_for = answer.get("level_waits_for")
-    return DaemonRelease(place, address, str(answer["version"]), int(answer["level"]), levels, waits_for)
+    hazard = answer["exposure"]["unsafe"] if "exposure" in answer else ""
+    return DaemonRelease(place, address, str(answer["version"]), int(answer["level"]), levels, waits_for, hazard=hazard)

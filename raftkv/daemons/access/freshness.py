@@ -1,4 +1,4 @@
-"""Confirms after a start that this replica's user table is current, and warns if the daemon is open to the network.
+"""Confirms after a start that this replica's user table is current.
 
 The storage engine is not synced, so a restarted replica may hold a table from before a revocation that it has already
 acknowledged. An empty data directory doesn't even know whether authentication is on.
@@ -7,15 +7,12 @@ acknowledged. An empty data directory doesn't even know whether authentication i
 from __future__ import annotations
 
 import asyncio
-import ipaddress
-import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from raftkv.daemons.control import CONTROLLERS_GID, known_controllers
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.replica.proposals import caught_up
-from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.replies.config import decode_config_reply
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
@@ -26,8 +23,6 @@ if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.replica.replica import Replica
     from raftkv.storage.store import Store
-
-log = logging.getLogger("raftkv.daemons.access")
 
 RETRY_S = 0.05
 ASK_AGAIN_S = 0.2
@@ -60,30 +55,3 @@ async def controllers_are_open(options: DaemonOptions, store: Store) -> bool:
         return False
     finally:
         calls.close()
-
-
-def warn_if_exposed(options: DaemonOptions, *, is_on: bool) -> None:
-    """Log a warning if the daemon listens beyond loopback without authentication, or with it but without TLS."""
-    exposed = [each for each in (options.listen, options.redis_listen) if each and not _is_loopback(each)]
-    if exposed and is_on and (options.tls is None or options.accepts_plain):
-        log.warning(
-            "%s: accepting connections without TLS on %s; secrets and data can be read on the network; "
-            "see `raftkv secure --help`",
-            options.name,
-            " and ".join(exposed),
-        )
-    elif exposed and not is_on:
-        log.warning(
-            "%s: listening on %s without authentication; any client that can connect can read and delete all data; "
-            "see `raftkv secure --help`",
-            options.name,
-            " and ".join(exposed),
-        )
-
-
-def _is_loopback(address: str) -> bool:
-    host = parse_address(address)[0]
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"

@@ -146,7 +146,7 @@ class Logins:
         self._refresh()
         if self._options.auth == "on" and not self.is_on:
             log.warning(
-                "%s: authentication is not on, because --auth on applies only to a new cluster; "
+                "%s: authentication is not on, because --cluster-key and --auth on turn it on only in a new cluster; "
                 "run `raftkv-ctl auth on`",
                 self._options.name,
             )

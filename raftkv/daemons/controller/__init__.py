@@ -3,5 +3,6 @@
 role          the request handlers
 term          the leader's work during one term: initialization and ticks
 reconciler    places and repairs replicas on a cluster of nodes
+hazards       asks all daemons whether an upgrade or `auth off` would stop them
 announcement  announces a replacement controller's address to all groups
 """

@@ -18,6 +18,7 @@ import msgpack
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.context import Context
+from raftkv.daemons.controller.hazards import HazardKind
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import caught_up, propose
@@ -32,7 +33,7 @@ from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Transfers
 from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.levels import too_old
+from raftkv.protocol.levels import SECURE_LEVEL, too_old
 from raftkv.protocol.node_records import (
     CONTROLLER,
     COORDINATOR,
@@ -66,6 +67,7 @@ from raftkv.protocol.requests.nodes import (
     SetRepair,
     StartController,
 )
+from raftkv.protocol.users import Mode
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 
@@ -140,11 +142,25 @@ class Reconciler:
 
     def check_level(self, level: Level) -> None:
         """Raise BadRequest if a node runs a release that doesn't support this cluster version."""
-        for report in () if self._observer is None else self._observer.reports:
-            # A node that is stopped right after its decommissioning never reports that state itself.
-            node = self._machine.nodes.table.nodes.get(report.node.id, report.node)
-            if report.highest < level.number and node.state is not NodeState.REMOVED:
+        for report in self._reports():
+            if report.highest < level.number:
                 raise BadRequest(too_old(f"node {report.node}", report.release, level))
+
+    def hazards(self, kind: HazardKind) -> dict[str, str]:
+        """Return each node's hazard of this kind, by address."""
+        return {
+            each.node.address: each.hazards.given(self._is_auth_on) if kind == "unsafe" else each.hazards.without_auth
+            for each in self._reports()
+        }
+
+    @property
+    def _is_auth_on(self) -> bool:
+        return self._machine.users.mode == Mode.ON
+
+    def _reports(self) -> list[Report]:
+        """A node that is stopped right after its decommissioning never reports that state itself."""
+        nodes, reports = self._machine.nodes.table.nodes, () if self._observer is None else self._observer.reports
+        return [each for each in reports if nodes.get(each.node.id, each.node).state is not NodeState.REMOVED]
 
     # ---- the loop
 
@@ -279,6 +295,10 @@ class Reconciler:
         table, now_s = self._machine.nodes.table, self._loop.time()
         node = table.nodes.get(report.node.id)
         self._check_report(report, node)
+        level, is_auth_on = self._store.level.number, self._is_auth_on
+        orders = Orders(self._machine.cluster_id, self._options.address, None, level=level, is_auth_on=is_auth_on)
+        if node is None and level >= SECURE_LEVEL and (hazard := report.hazards.given(is_auth_on)):
+            return orders._replace(problem=hazard)  # it exits, so it must not be registered
         self._reporters = {each: last for each, last in self._reporters.items() if now_s - last.heard_s < SILENT_S}
         last = self._reporters.get(report.node.id)
         if last is not None and last.boot != report.boot and not last.client.closed:
@@ -296,7 +316,7 @@ class Reconciler:
             self._wake.set()
         duties = None if node is None or report.revision >= table.revision else table.duties_of(node)
         problem, is_drained = permits.why_unready(table, node), table.has_permit(report.node.id)
-        return Orders(self._machine.cluster_id, self._options.address, duties, problem, is_drained)
+        return orders._replace(duties=duties, problem=problem, is_drained=is_drained)
 
     def _check_address_is_free(self, node: Node) -> None:
         table = self._machine.nodes.table

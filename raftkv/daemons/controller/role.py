@@ -16,6 +16,7 @@ from msgspec.structs import astuple
 
 from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.context import Context
+from raftkv.daemons.controller.hazards import HazardKind, find_hazards
 from raftkv.daemons.controller.reconciler import Totals, answer_locally, not_reconciling
 from raftkv.daemons.controller.term import LeaderTerm
 from raftkv.daemons.join_addresses import JoinAddresses
@@ -30,6 +31,7 @@ from raftkv.machines.commands.controller import (
 )
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.protocol.errors import BadRequest, Busy, NoSuchGroup, RaftKVError
+from raftkv.protocol.levels import SECURE_LEVEL
 from raftkv.protocol.node_records import SHARDKV
 from raftkv.protocol.replies.losses import encode_losses
 from raftkv.protocol.replies.status import ControllerStatus
@@ -37,6 +39,7 @@ from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, U
 from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.protocol.requests.nodes import NodesRequest
 from raftkv.protocol.users import Mode
+from raftkv.raft.level import Level
 
 log = logging.getLogger("raftkv.daemons.controller")
 
@@ -161,8 +164,26 @@ class ControllerRole:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
         if isinstance(command, DeclareLost) and self._unlisted(command):
             self._tasks.start(self._declare_unlisted_lost(client, request_id, command), "declare-lost")
+        elif isinstance(command, SetAuthMode) and command.mode != Mode.ON == self.machine.users.mode:
+            self._tasks.start(self._lower_auth(client, request_id, command), "lower-auth")
         else:
             self._replica.submit(raw, client.deliver, request_id, command)
+
+    async def _lower_auth(self, client: ClientConnection, request_id: int, command: SetAuthMode) -> None:
+        try:
+            if self._store.level.number >= SECURE_LEVEL and (found := await self._hazards("without_auth")):
+                raise BadRequest(f"nothing was changed, because these would exit without RAFTKV_INSECURE=1: {found}")
+            client.deliver(request_id, await submit(self._replica, command))
+        except RaftKVError as error:
+            client.refuse(request_id, error)
+
+    async def _hazards(self, kind: HazardKind) -> str:
+        """Name the daemons and nodes that have a hazard of this kind. Raise NotLeader."""
+        if self.leader is None:
+            raise self._replica.not_leader()
+        nodes = self.leader.reconciler.hazards(kind)
+        own = [address for _, address in seats_of(self._replica.raft.membership)] or self._founded_at
+        return await find_hazards(self._options, self._store, [*own, *self.replicas()], nodes, kind)
 
     def _unlisted(self, command: DeclareLost) -> list[int]:
         return [gid for gid in command.gids if command.role == SHARDKV and not self.machine.lists_group(gid)]
@@ -208,9 +229,17 @@ class ControllerRole:
                 f"release {store.release.name} supports cluster versions up to {store.release.highest}, not {number}"
             )
         else:
+            self._tasks.start(self._upgrade(client, request_id, store.release.level(number)), "upgrade")
+
+    async def _upgrade(self, client: ClientConnection, request_id: int, level: Level) -> None:
+        try:
+            if self._store.level.number < SECURE_LEVEL <= level.number and (found := await self._hazards("unsafe")):
+                raise BadRequest(f"nothing was changed, because these would exit at version {level.number}: {found}")
             if self.leader is not None:
-                self.leader.reconciler.check_level(store.release.level(number))
-            replica.propose_level(store.release.level(number), client.deliver, request_id)
+                self.leader.reconciler.check_level(level)
+            self._replica.propose_level(level, client.deliver, request_id)
+        except RaftKVError as error:
+            client.refuse(request_id, error)
 
     def _config(self, client: ClientConnection, request_id: int, request: GetConfig) -> None:
         wait_until_s = self._loop.time() + request.wait_ms / 1000

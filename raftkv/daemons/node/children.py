@@ -91,6 +91,11 @@ class Child:
     def is_stopping(self) -> bool:
         return self._kill_s is not None
 
+    @property
+    def hazard(self) -> str:
+        """Why the daemon has refused to run with the node's settings; empty if it hasn't."""
+        return self._problem if self._fault is Fault.UNSAFE else ""
+
     def report(self) -> ChildReport:
         status = None if self.process is None else self.process.status()
         self._has_responded |= status is not None
@@ -181,7 +186,7 @@ class Child:
         self._next_start_s = now_s + self._backoff_s
         if fault is Fault.REJECTED:  # the usual end of a move
             log.info("%s is no longer a member of its group", self.assignment)
-        else:
+        elif fault is not Fault.UNSAFE:
             log.warning("%s is down, and will be restarted in %g s: %s", self.assignment, self._backoff_s, text)
 
     def _set_verdict(self, fault: Fault) -> None:

@@ -15,8 +15,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftkv.daemons.access.exposure import Guard
 from raftkv.daemons.certificate_watch import follow_files, followed_files
 from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.last_words import Unsafe
 from raftkv.daemons.node import seeds
 from raftkv.daemons.node.children import KILL_AFTER_S, Child, Launch
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded, WrongDirectory
@@ -119,6 +121,7 @@ class NodeDaemon:
         """Whether it is decommissioned, and has deleted all data since."""
         self._launch = launch
         self._fatal = fatal
+        self._guard = Guard(options.name, options.shared, fatal)
         self._loop = asyncio.get_running_loop()
         self._boot = disk.entropy(8)
         self._tasks = Tasks(self._task_crashed)
@@ -282,6 +285,7 @@ class NodeDaemon:
             self._warnings(),
             self.options.replicas_max,
             self.options.replaces_previous,
+            self._guard.hazards(),
         )
 
     async def _ask_controllers(self, request: Request) -> object:
@@ -313,6 +317,7 @@ class NodeDaemon:
     def _on_orders(self, orders: Orders) -> None:
         if len(orders.cluster_id) != ID_BYTES or self.file.cluster_id not in (b"", orders.cluster_id):
             raise Malformed(f"{orders.leader} sent orders of another cluster")
+        self._guard.check(orders.level, orders.is_auth_on)
         if orders.duties is not None:
             _check_duties(orders.duties, self.file)
             self._orders = orders
@@ -417,7 +422,10 @@ class NodeDaemon:
         for child in list(self.children.values()):
             assignment = child.assignment
             is_wanted = newest.get(assignment.slot) is child and not self._is_removed
-            if child.tend(now_s, is_wanted=is_wanted) and self._is_free(assignment.slot):
+            is_due = child.tend(now_s, is_wanted=is_wanted)
+            if child.hazard:
+                self._fatal(Unsafe(f"{self.options.name}: {child.hazard}"))
+            if is_due and self._is_free(assignment.slot):
                 if assignment.slot == CONTROLLER_SLOT:
                     self._front.close()
                 file = self.file
@@ -466,6 +474,8 @@ class NodeDaemon:
     # ---- init
 
     async def _serve_init(self, request: Request) -> Description | None:
+        if not self.file.cluster_id and (problem := self._guard.creation_problem()):
+            raise BadRequest(problem)  # also for DESCRIBE, so that `init` starts no controller on another node
         if not isinstance(request, StartController):
             return self._description()
         creation = request.creation

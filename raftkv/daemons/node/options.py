@@ -99,7 +99,7 @@ class NodeOptions:
             auth=shared.auth if role == CONTROLLER else "off",
             metrics_listen=self.metrics_address(assignment),
             redis_listen=self._slot_listener(redis, assignment, REDIS_PORT),
-            supervision=Supervision(assignment.node, self.join, cluster_id, assignment.is_initial),
+            supervision=Supervision(assignment.node, self.join, cluster_id, assignment.is_initial, shared.exposed),
         )
 
     def _slot_listener(self, common: str | None, assignment: Assignment, kind: int) -> str | None:

@@ -7,10 +7,12 @@ import logging
 import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from raftkv import __version__
+from raftkv.daemons.access.exposure import with_exposed
 from raftkv.daemons.last_words import last_words
 from raftkv.daemons.lifecycle import end, fill_standard_descriptors, handle_signals
 from raftkv.daemons.logs import configure_logging, flush
@@ -51,7 +53,8 @@ def run_node(options: NodeOptions, launch: Launch, on_ready: Callable[[str], Non
 
 
 async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str], None]) -> NoReturn:
-    shared = options.shared
+    shared = await with_exposed(options.shared)
+    options = replace(options, shared=shared)
     is_guarded = shared.tls is not None or shared.cluster_key is not None
     try:
         node = NodeDaemon(options, OsDisk(), launch, end, Strangers(time.thread_time) if is_guarded else None)

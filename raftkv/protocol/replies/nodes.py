@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
+from raftkv.protocol.levels import SECURE_LEVEL
 from raftkv.protocol.node_records import (
     CONTROLLER_SLOT,
     CONTROLLERS,
@@ -24,6 +26,29 @@ NOT_INITIALIZED = "the cluster is not initialized; run `raftkv-ctl init`"
 DECOMMISSIONED = "it is decommissioned"
 DECOMMISSIONED_EMPTY = f"{DECOMMISSIONED}, and its data directory holds no data"
 """In a node's /readyz. The Helm chart deletes the volume of a node that says this."""
+OR_STAY_OPEN = "or set RAFTKV_INSECURE=1 to stay open"
+STOPS_AT_SECURE_LEVEL = f"this prevents an upgrade to cluster version {SECURE_LEVEL}, and a start at that version"
+
+
+class Hazards(NamedTuple):
+    """What stops a daemon or node from SECURE_LEVEL on: in any authentication mode, and in all but `on`."""
+
+    always: str = ""
+    without_auth: str = ""
+
+    def given(self, is_auth_on: bool) -> str:
+        """Return what applies in this mode, with its remedy; empty if nothing does."""
+        if is_auth_on or not self.without_auth:
+            return self.always
+        return "; ".join(filter(None, (self.always, self.without_auth, f"run `raftkv-ctl auth on`, {OR_STAY_OPEN}")))
+
+
+def by_hazard(found: Iterable[tuple[str, str]]) -> list[str]:
+    """Turn pairs of an address and its hazard, which may be empty, into one line per hazard."""
+    addresses: dict[str, dict[str, None]] = {}
+    for address, hazard in found:
+        addresses.setdefault(hazard, {})[address] = None
+    return [f"{', '.join(each)}: {hazard}" for hazard, each in addresses.items() if hazard]
 
 
 # ---- init
@@ -62,12 +87,13 @@ class Creation(NamedTuple):
 
 
 class Supervision(NamedTuple):
-    """What a node tells a daemon beyond its ordinary options."""
+    """What a node tells a daemon beyond its ordinary options. `exposed` are the node's listeners beyond loopback."""
 
     node: bytes
     join: tuple[str, ...]
     cluster_id: bytes
     is_initial: bool
+    exposed: tuple[str, ...] = ()
 
 
 class Fault(IntEnum):
@@ -84,6 +110,8 @@ class Fault(IntEnum):
     """Its group has removed it, or found that it lost acknowledged entries."""
     CONTRADICTED = 6
     """Its log contradicts its group's, and may be the only copy of acknowledged writes."""
+    UNSAFE = 7
+    """It has one of the `Hazards`. Its node has the same settings, so it exits instead of reporting this."""
 
 
 class Unreachable(NamedTuple):
@@ -196,6 +224,7 @@ class Report(NamedTuple):
     warnings: tuple[str, ...] = ()
     replicas_max: int = 0
     replaces_previous: bool = False
+    hazards: Hazards = Hazards()
 
 
 class Duties(NamedTuple):
@@ -211,7 +240,8 @@ class Duties(NamedTuple):
 class Orders(NamedTuple):
     """The reply to a report. `duties` is None if the node has the latest ones, or isn't registered yet.
 
-    `problem` says why the node must not call itself ready. It `is_drained` while it has a permit to stop.
+    `problem` says why the node must not call itself ready. It `is_drained` while it has a permit to stop. It needs
+    the cluster version (`level`) and the authentication mode to judge its `Hazards`.
     """
 
     cluster_id: bytes
@@ -219,6 +249,8 @@ class Orders(NamedTuple):
     duties: Duties | None
     problem: str = ""
     is_drained: bool = False
+    level: int = 0
+    is_auth_on: bool = False
 
 
 # ---- operators

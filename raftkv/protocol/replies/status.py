@@ -176,6 +176,15 @@ class AuthStatus(TypedDict):
     keys: list[str]
 
 
+class ExposureStatus(TypedDict):
+    """How a daemon faces the network."""
+
+    listeners: list[str]  # those beyond loopback; for a node's daemon, the node's
+    open: bool  # whether they serve clients that have neither a certificate nor a login
+    unsafe: str  # what stops the daemon from cluster version 6 on; empty if nothing
+    without_auth: str  # what would stop it unless authentication is on
+
+
 class HealthReply(TypedDict):
     """The fields that HEALTH shows to every client. A client with the monitor permission gets a whole `StatusReply`."""
 
@@ -199,6 +208,7 @@ class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, Coor
     address: str
     redis: str | None  # the Redis gateway's address
     zone: str | None  # the daemon's --zone
+    exposure: NotRequired[ExposureStatus]  # 0.6.0 doesn't report it
     node_directory: NotRequired[str]  # only if a node runs the daemon: the name of its directory
     version: str
     code: str  # whether the daemon is compiled or interpreted

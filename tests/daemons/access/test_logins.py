@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from raftkv.daemons.access.freshness import warn_if_exposed
-from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, Password, hash_secret
 from raftkv.protocol.error_texts import STALE_FORWARDER
@@ -51,30 +48,11 @@ def test_a_new_group_serves_nobody_before_it_has_the_table() -> None:
             rig.open(process, role="controller")
 
 
-def test_an_open_cluster_warns_once_for_each_start() -> None:
+def test_an_open_cluster_serves_anonymous_clients() -> None:
     for key in (None, KEY):
         with SecureRig("off", servers=1, key=key) as rig:
             assert rig.ask(rig.open(rig.servers[0]), GET) == ABSENT
             assert not any(daemon_of(process).store.identity.requires_key for process in rig.cluster.daemons)
-            rig.sleep(5)
-        assert rig.log.count("without authentication") == len(rig.cluster.daemons)
-
-
-@pytest.mark.parametrize(
-    ("listen", "redis_listen", "named"),
-    [
-        ("127.0.0.2:1", "[::1]:2", None),
-        ("localhost:1", None, None),
-        ("0.0.0.0:1", "127.0.0.1:2", "on 0.0.0.0:1 without"),
-        ("127.0.0.1:1", "[::]:2", "on [::]:2 without"),
-    ],
-)
-def test_the_warning_names_the_addresses_beyond_loopback(
-    caplog: pytest.LogCaptureFixture, listen: str, redis_listen: str | None, named: str | None
-) -> None:
-    options = DaemonOptions("shardkv", 0, listen, {0: "h:1"}, "data", gid=1, controllers=("c:1",))
-    warn_if_exposed(replace(options, redis_listen=redis_listen), is_on=False)
-    assert [named in message for message in caplog.messages] == ([True] if named else [])
 
 
 def test_auth_on_does_not_close_an_existing_cluster_and_says_so() -> None:
@@ -82,7 +60,7 @@ def test_auth_on_does_not_close_an_existing_cluster_and_says_so() -> None:
         rig.restart_with(rig.servers[0], auth="on")
         rig.wait_ready()
         assert rig.do(rig.admin.users()).mode == "off"
-    assert rig.log.count("--auth on applies only to a new cluster") == 1
+    assert rig.log.count("turn it on only in a new cluster") == 1
 
 
 @pytest.mark.long

@@ -17,6 +17,7 @@ from raftkv.cli.commands.admin.status.notices import (
     authentication_of,
     certificates_of,
     disks_of,
+    hazards_of,
     levels_of,
     note_backups,
     retention_of,
@@ -107,6 +108,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     expiring = certificates_of(answers)
     placement = {each: voters_of(each, view) for each, view in views.items()}
     warnings = expiring + redundancy_warnings(placement, shard_map) + retention_of(leaders.values())
+    warnings += hazards_of(answers)
     warnings += [
         f"group {gid} joined with {', '.join(joined)}, but responds only at its own addresses; unless those it joined "
         f"with are for other clients, correct them with `raftkv-ctl Join {gid}:{','.join(own)}`"

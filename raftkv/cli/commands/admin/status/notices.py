@@ -11,6 +11,7 @@ from raftkv.client.admin.status import UNFORMED, Answers, leader_of, responding
 from raftkv.machines.nodes.facts import low_space
 from raftkv.machines.placement import host_of
 from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.replies.nodes import STOPS_AT_SECURE_LEVEL, by_hazard
 from raftkv.protocol.security.certificates import Expiry, expiry_of
 
 if TYPE_CHECKING:
@@ -65,6 +66,12 @@ def certificates_of(answers: Answers) -> list[str]:
         for expiry, addresses in sorted(users.items())
         if (warning := expiry.warning(time.time()))
     ]
+
+
+def hazards_of(answers: Answers) -> list[str]:
+    """Return a warning for each unsafe setting, with the daemons that have it."""
+    found = [(at, each["exposure"]["unsafe"]) for at, each in responding(answers).items() if "exposure" in each]
+    return [f"{line}; {STOPS_AT_SECURE_LEVEL}" for line in by_hazard(found)]
 
 
 def retention_of(leaders: Iterable[StatusReply]) -> list[str]:
