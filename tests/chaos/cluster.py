@@ -181,7 +181,7 @@ class ChaosCluster:
         self.others: list[Daemon] = []
         self._links: list[tuple[int, int, str, str | None]] = []
         self.groups: dict[int, list[Daemon]] = {}
-        self.groups[0] = self._group(0, controllers, ["--shards", str(shards), *options])
+        self.groups[0] = self._group(0, controllers, ["--shards", str(shards), "--auth", "off", *options])
         for gid, count in enumerate([*replicas, *spares], 1):
             self.groups[gid] = self._group(gid, count, [*options, *group_options])
         if coordinators:

@@ -25,5 +25,6 @@ def test_an_old_node_blocks_the_upgrade_unless_it_is_decommissioned(reported, li
     node, reconciler = Node(b"id", "a:7000", "", reported), Mock()
     reconciler._observer.reports = [Mock(node=node, release="0.6.0", highest=5)]
     reconciler._machine.nodes.table.nodes = {} if listed is None else {node.id: node._replace(state=listed)}
+    reconciler._reports = lambda: Reconciler._reports(reconciler)
     with pytest.raises(BadRequest, match="a:7000 runs release 0") if is_refused else nullcontext():
         Reconciler.check_level(reconciler, PRESENT.level(6))

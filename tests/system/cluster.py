@@ -136,7 +136,7 @@ class Cluster:
         stable_leaders: bool = False,
     ) -> None:
         """`options` are for all daemons; `ssl` is what this object dials them with; `redis` is the mode of the groups'
-        Redis listeners, if they are to have any.
+        Redis listeners, if they are to have any. A cluster key alone leaves authentication off.
 
         `stable_leaders` is for tests that a spontaneous election would fail. Elections in the groups 1 … N then take 5
         to 10 s, also the first.
@@ -155,7 +155,7 @@ class Cluster:
         for number, address in enumerate(peers):
             arguments = [
                 "controller", "--id", str(number), "--listen", address, "--peers", _peers(peers),
-                "--shards", str(shards), *options,
+                "--shards", str(shards), *(["--auth", "off"] if "--cluster-key" in options else []), *options,
             ]  # fmt: skip
             self.controllers.append(Process(f"controller-{number}", arguments, address, folder))
         for gid in range(1, groups + 1):
