@@ -44,7 +44,7 @@ _NAMES = {
         LockLost LockTimeout Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder
         NotLeader OutcomeUnknown RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown StatusWithheld Superseded
         Timeout TlsRefused TooLarge TooOld Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
-        NotRetained SnapshotLost TargetExists UndoConflict UndoRefused WrongType
+        NotRetained SnapshotLost TargetExists TlsRequired UndoConflict UndoRefused WrongType
     """,
     "protocol.member_messages": "MemberOp",
     "protocol.tls": "BadTls client_context",

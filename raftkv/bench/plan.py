@@ -37,6 +37,7 @@ class Plan:
     - `tls`: the files of certificate, key and CA, if the cluster speaks TLS. `tls_data` has their content as Latin-1,
       because a pipe can't be read again.
     - `user` and `password`, or `cluster_keys`: the credentials. A plan reaches other processes only through a pipe.
+    - `insecure` and `withheld`: as in `Access`.
     """
 
     scenario: str
@@ -59,19 +60,26 @@ class Plan:
     cluster_keys: tuple[str, ...] = field(default=(), repr=False)
     password_file: str | None = None
     tls_data: tuple[str, ...] = field(default=(), repr=False)
+    insecure: bool | None = None
+    withheld: str = ""
 
     def client(self) -> RaftKV:
         """Return a new client of the store. The caller has to close it."""
-        return RaftKV(self.controllers, **self._arguments())
+        client = RaftKV(self.controllers, **self._arguments())
+        client._cluster.pool.withheld = self.withheld
+        return client
 
     def admin(self) -> Controllers:
         """Return a new client of the controllers. The caller has to close it."""
-        return Controllers(self.controllers, **self._arguments())
+        client = Controllers(self.controllers, **self._arguments())
+        client._cluster.pool.withheld = self.withheld
+        return client
 
     def _arguments(self) -> dict[str, Any]:
         return {
             "timeout_s": self.timeout_s,
             "ssl": None if self.tls is None else _context(self.tls, self.tls_data),
+            "insecure": self.insecure,
             "user": self.user,
             "password": rotatable(self.password, self.password_file),
             "cluster_key": ClusterKey([key.encode() for key in self.cluster_keys]) if self.cluster_keys else None,

@@ -206,6 +206,8 @@ def _plan(options: dict[str, Any], target: Target) -> Plan:
         password=arguments.get("password"),
         password_file=access.password_file,
         cluster_keys=tuple(key.decode() for key in keys),
+        insecure=access.insecure,
+        withheld=access.withheld,
     )
 
 

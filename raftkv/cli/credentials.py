@@ -27,13 +27,15 @@ CREDENTIAL_OPTIONS = {
 }
 NO_PASSWORD = "the user has no password; set RAFTKV_PASSWORD, or specify --password-file or a client certificate"
 NO_PASSWORD_IN_CONTEXT = "the user has no password; a context ignores RAFTKV_PASSWORD, so give it a password_file"
+INSECURE_HELP = "allow secrets beyond loopback without TLS"
 CONTEXT_HELP = "use the cluster and credentials of the table [contexts.NAME] in the settings file"
 
 
 def credential_options(function: F) -> F:
-    """Add --context and CREDENTIAL_OPTIONS to a click command, which then calls `click_target`."""
+    """Add --context, CREDENTIAL_OPTIONS and --insecure to a click command, which then calls `click_target`."""
     from raftkv.cli.daemons import option
 
+    function = option("--insecure", is_flag=True, help=INSECURE_HELP)(function)
     for name, (metavar, text) in reversed(CREDENTIAL_OPTIONS.items()):
         function = option(name, metavar=metavar, help=text)(function)
     return option("--context", metavar="NAME", help=CONTEXT_HELP)(function)
@@ -50,7 +52,7 @@ def select_access(
 
 
 class Target(NamedTuple):
-    """The cluster that a click command is to use. `arguments` are for an SDK client."""
+    """The cluster that a click command is to use. `arguments` are for an `SdkConnector`."""
 
     controllers: tuple[str, ...]
     timeout_s: float
@@ -110,7 +112,7 @@ def context_session(session: Session, name: str) -> Session:
     if not name:
         raise UsageError(f"the context's name is empty; the settings file has {', '.join(config.contexts) or 'none'}")
     _, table = in_context(config, name, {})
-    access = select_access(table["controllers"], {}, {}, table)
+    access = select_access(table["controllers"], {"insecure": session.settings.explicit_insecure}, {}, table)
     if not session.one_shot and reads_stdin(access):
         raise UsageError(f"context {name!r} reads a secret or TLS file from standard input, which has the commands")
     # The loop's handler of Ctrl-C can't run while the password prompt blocks the loop.
@@ -131,7 +133,8 @@ def context_session(session: Session, name: str) -> Session:
         tls_cert=access.tls[0],
         tls_ca=access.tls[2],
         context=name,
-        selection=("--context", name),
+        selection=("--context", name, *["--insecure"] * ("--insecure" in session.settings.selection)),
+        insecure=access.insecure,
         is_protected=table.get("protected", False),
     )
     other = Session(settings, SdkConnector(**arguments), config)
@@ -140,25 +143,26 @@ def context_session(session: Session, name: str) -> Session:
 
 
 def client_arguments(access: Access, context: str = "") -> dict[str, Any]:
-    """Read the files, prompt for a missing password, and return the arguments for an SDK client. Raise UsageError."""
+    """Read the files, prompt for a missing password, and return an `SdkConnector`'s arguments. Raise UsageError."""
     ssl, access.tls = client_tls(*access.tls)
+    arguments = {"ssl": ssl, "insecure": access.insecure, "withheld": access.withheld}
     if access.user is None and access.cluster_key is None:
-        return {"ssl": ssl}
+        return arguments
     from raftkv.protocol.credentials import ClusterKey, Password
     from raftkv.protocol.errors import BadRequest
 
     try:
         if access.user is None:
-            return {"ssl": ssl, "cluster_key": ClusterKey.load(access.cluster_key)}
+            return {**arguments, "cluster_key": ClusterKey.load(access.cluster_key)}
         access.read_password()
         Password(access.user)  # a bad name is reported before the prompt
         password = rotatable(access.password, access.password_file)
         if access.lacks_password:
-            password = _prompt(access.user, NO_PASSWORD_IN_CONTEXT if context else NO_PASSWORD)
+            password = _prompt(access.user, NO_PASSWORD_IN_CONTEXT if context else access.explained(NO_PASSWORD))
         Password(access.user, password or "")
     except (BadRequest, BadSettings) as error:
         raise UsageError(str(error)) from None
-    return {"ssl": ssl, "user": access.user, "password": password}
+    return {**arguments, "user": access.user, "password": password}
 
 
 def reads_stdin(access: Access) -> bool:

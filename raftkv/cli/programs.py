@@ -21,7 +21,14 @@ from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTr
 from raftkv.cli.commands.index import load_commands
 from raftkv.cli.commands.parsing import Parsed, parse
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
-from raftkv.cli.credentials import CONTEXT_HELP, CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
+from raftkv.cli.credentials import (
+    CONTEXT_HELP,
+    CREDENTIAL_OPTIONS,
+    INSECURE_HELP,
+    client_arguments,
+    reads_stdin,
+    select_access,
+)
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.output.forms import TEXT, one_line_of
@@ -82,6 +89,7 @@ OPTIONS = (
     ),
     *(Option((name,), text, str, "FILE", program_only=True) for name, text in TLS_OPTIONS.items()),
     *(Option((name,), text, str, metavar, program_only=True) for name, (metavar, text) in CREDENTIAL_OPTIONS.items()),
+    Option(("--insecure",), INSECURE_HELP, program_only=True),
     Option(("--version",), "show the version", program_only=True, variable=False),
     Option(("-h", "--help"), "show help on the program or the command", program_only=True, variable=False),
 )
@@ -244,7 +252,8 @@ def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]
         program, sent_with["controllers"], sent_with["timeout"], sent_with["output"], selection=_selection(call.options)
     )
     user, secret = sent_with["login"] or (None, b"")
-    session = Session(settings, SdkConnector(sent_with["ssl"], user=user, password=secret.decode() or None))
+    access = {name: sent_with[name] for name in ("ssl", "insecure", "withheld")}
+    session = Session(settings, SdkConnector(**access, user=user, password=secret.decode() or None))
     return interrupts.run(run_one(session, Printer(settings.output, sys.stdout.buffer), call), session.interrupt)
 
 
@@ -254,7 +263,7 @@ def _selection(given: Mapping[str, Any]) -> tuple[str, ...]:
     for name in ("--controllers", "--context", *TLS_OPTIONS, *CREDENTIAL_OPTIONS):
         if (value := given.get(name[2:].replace("-", "_"))) is not None:
             words += [name, value if isinstance(value, str) else ",".join(value)]
-    return tuple(words)
+    return (*words, "--insecure") if given.get("insecure") else tuple(words)
 
 
 def _check_help(command: Command, arguments: Sequence[str]) -> None:
@@ -294,7 +303,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         os.environ[CONTEXT_VARIABLE] = context
     environment, file = config_file.in_context(config, context, environment)
     parsed = parse(table, words, environment=environment)
-    explicit_timeout_s = parsed.options.get("timeout")
+    explicit_timeout_s, explicit_insecure = parsed.options.get("timeout"), parsed.options.get("insecure")
     for key, value in file.items():
         parsed.options.setdefault(key, value)
     controllers = parsed.options.get("controllers") or local_controllers()
@@ -317,6 +326,8 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         file.get("protected", False),
         explicit_timeout_s,
         _selection(given),
+        access.insecure,
+        explicit_insecure,
     )
     session = Session(settings, connector, config)
     out = sys.stdout.buffer

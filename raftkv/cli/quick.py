@@ -103,7 +103,9 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     literal: list[str] = []
     for argument in rest:
         option, equals, text = argument.partition("=")
-        if option in OPTIONS:
+        if argument == "--insecure":
+            given["insecure"] = True
+        elif option in OPTIONS:
             given[OPTIONS[option]] = known.CLIENT_KEYS[OPTIONS[option]](text if equals else next(rest, ""))
         elif option == "--context":
             given["context"] = text if equals else next(rest)
@@ -139,6 +141,7 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
         raise ValueError("no cluster, no time, or no output")
     settings.setdefault("output", "table" if sys.stdout.isatty() else "plain")
     access = Access(settings["controllers"], [given], [variables, file])
+    settings["insecure"], settings["withheld"] = access.insecure, access.withheld
     settings["ssl"], settings["login"] = _tls(*access.tls), _login(access)
     return name, key, [*args, *values, None] if name == "put" else [*args, *values], settings
 
@@ -188,7 +191,7 @@ def _attempt(
         rotated = [*addresses[start:], *addresses[:start]]
         return Hedged(
             rotated,
-            lambda address: direct.Link(address, role, gid, cluster_id, *options, read),
+            lambda address: direct.Link(address, role, gid, cluster_id, *options, read, settings["insecure"]),
             uses_tls=settings["ssl"] is not None,
         )
 

@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from raftkv.client.transactions import Transaction
     from raftkv.client.values import Value
     from raftkv.protocol.security.pem_files import PemSource
+
+C = TypeVar("C", bound="RaftKV | Controllers")
 
 OUTCOMES_KEPT = 1_000
 """A session remembers the outcomes of this many of its own transactions, for `Txn status`."""
@@ -56,8 +58,9 @@ class Connector(Protocol):
 class SdkConnector:
     """Creates the SDK's clients. The SDK is imported only when the first one is needed."""
 
-    def __init__(self, ssl: ssl.SSLContext | None = None, **credentials: Any) -> None:
-        """`credentials` are the clients' arguments `user` and `password`, or `cluster_key`."""
+    def __init__(self, ssl: ssl.SSLContext | None = None, withheld: str = "", **credentials: Any) -> None:
+        """`credentials` are further arguments of the clients, such as `user`. `withheld` is `Access.withheld`."""
+        self._withheld = withheld
         self._arguments = {"ssl": ssl, **credentials}
         self.has_user = "user" in credentials
 
@@ -65,7 +68,7 @@ class SdkConnector:
         """Return a client of the key-value store."""
         from raftkv.client.kv import RaftKV
 
-        return RaftKV(controllers, timeout_s=timeout_s, **self._arguments)
+        return self._client(RaftKV, controllers, timeout_s)
 
     def collections(self, kv: Any) -> Collections:
         """Return a client for keys of any type, which shares the connections of `kv`."""
@@ -77,13 +80,13 @@ class SdkConnector:
         """Return a client of the controllers."""
         from raftkv.client.controllers import Controllers
 
-        return Controllers(controllers, timeout_s=timeout_s, **self._arguments)
+        return self._client(Controllers, controllers, timeout_s)
 
     def backups(self, controllers: Sequence[str], timeout_s: float) -> BackupClient:
         """Return a client that makes and restores backups."""
         from raftkv.backup.requests import BackupClient
 
-        return BackupClient(controllers, timeout_s=timeout_s, **self._arguments)
+        return self._client(BackupClient, controllers, timeout_s)
 
     def replace_secret(self, user: str, secret: str) -> bool:
         """If the clients log in as `user`, use this secret for new clients. Return whether they do."""
@@ -91,6 +94,11 @@ class SdkConnector:
             return False
         self._arguments["password"] = secret
         return True
+
+    def _client(self, kind: Callable[..., C], controllers: Sequence[str], timeout_s: float) -> C:
+        client = kind(controllers, timeout_s=timeout_s, **self._arguments)
+        client._cluster.pool.withheld = self._withheld
+        return client
 
 
 class Settings(Struct, frozen=True):
@@ -109,6 +117,9 @@ class Settings(Struct, frozen=True):
     """The timeout on the command line or in the environment, which overrides that of any context."""
     selection: tuple[str, ...] = ()
     """The options that a suggested command needs to reach the same cluster as the same user."""
+    insecure: bool | None = None
+    explicit_insecure: bool | None = None
+    """The switch on the command line or in the environment, which overrides that of any context."""
 
     @property
     def cluster(self) -> str:

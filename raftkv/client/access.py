@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from raftkv.client.settings import FILE_KEYS, TLS_KEYS, BadSettings, local_controllers, local_data_dir
+from raftkv.client.settings import FILE_KEYS, OWN_KEYS, TLS_KEYS, BadSettings, local_controllers, local_data_dir
 from raftkv.protocol.limits import SECRET_BYTES_MAX
 
 TYPE_CHECKING = False
@@ -31,7 +31,8 @@ class Access:
     """How a client connects. At most one of `user` and `cluster_key` is set.
 
     `tls` has the paths of the certificate, its key and the CA; any may be None. The CLI replaces each with its
-    `PemFile` when it reads them. `password` is None until `read_password` has read `password_file`.
+    `PemFile` when it reads them. `password` is None until `read_password` has read `password_file`. `insecure` is
+    None unless a source sets it. `withheld` says which settings of the file don't apply to this cluster, if any.
     """
 
     tls: tuple[Any, Any, Any]
@@ -46,8 +47,14 @@ class Access:
         `given` are the options or arguments, and `ambient` the environment and the settings file. A cluster key in
         `given` overrides a user in a later source; otherwise a user overrides a key.
         """
-        _refuse_empty(given, ambient)
-        sources = [*given, *ambient]
+        sources: list[Source] = [*ambient, {}, {}]
+        variables, file = sources[:2]
+        self.withheld = _why_withheld(controllers, file)
+        if self.withheld:
+            file = {key: value for key, value in file.items() if key not in OWN_KEYS}
+        _refuse_empty(given, [variables, file])
+        sources = [*given, variables, file]
+        self.insecure = next((each["insecure"] for each in sources if each.get("insecure") is not None), None)
         secure = secure_local_dir(controllers)
         cert, key, ca = (_first(sources, name) for name in TLS_KEYS)
         self.tls = cert, key, ca or (secure and os.path.join(secure, "ca.pem"))
@@ -70,6 +77,10 @@ class Access:
                     raise BadSettings("both a password and a password file are specified; remove one of them")
                 self.password, self.password_file = password or None, path or None
                 break
+
+    def explained(self, refusal: str) -> str:
+        """Return the text of an error about missing credentials, with `withheld`."""
+        return f"{refusal}; {self.withheld}" if self.withheld else refusal
 
     @property
     def lacks_password(self) -> bool:
@@ -113,6 +124,22 @@ def secure_local_dir(controllers: Collection[str]) -> str | None:
         return None
     is_secure = os.path.exists(os.path.join(directory, "admin.secret"))
     return directory if is_secure and len(controllers) > 0 and set(controllers) <= set(local_controllers()) else None
+
+
+def _why_withheld(controllers: Collection[str], file: Source) -> str:
+    """Return why the file's credentials don't apply to these controllers; an empty text if they do, or there are none.
+
+    Each address must be the file's, because a client logs in at any of them. A file without controllers names no
+    cluster, so its credentials apply to any, as those in the environment do.
+    """
+    keys = [key for key in OWN_KEYS if file.get(key)]
+    other = next((address for address in controllers if address not in file.get("controllers", controllers)), None)
+    if not keys or other is None:
+        return ""
+    return (
+        f"the settings file's credentials ({', '.join(keys)}) were not used, because {other} is not among its "
+        "`controllers`: add it there or to a context, or specify credentials for this cluster"
+    )
 
 
 def _refuse_empty(given: Sequence[Source], ambient: Sequence[Source]) -> None:

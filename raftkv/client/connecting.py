@@ -22,6 +22,7 @@ from raftkv.client.settings import (
     local_controllers,
     parse_controllers,
     parse_seconds,
+    parse_switch,
 )
 from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import BadRequest
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftkv.client.rpc.cluster import Cluster
     from raftkv.protocol.credentials import ClusterKey
 
-URL_KEYS = ("timeout", "reads", *FILE_KEYS)
+URL_KEYS = ("timeout", "reads", *FILE_KEYS, "insecure")
 BAD_URL = (
     "a URL must have the form raftkv://[USER:SECRET@]HOST:PORT,HOST:PORT?timeout=5, with at least one HOST:PORT and no "
     "path; percent-encode special characters in USER and SECRET as UTF-8"
@@ -51,25 +52,30 @@ def connect(
     user: str | None = None,
     password: str | None = None,
     cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+    insecure: bool | None = None,
     trace_keys: bool = False,
 ) -> SyncRaftKV:
     """Return a blocking client. It connects on its first request.
 
     `target` specifies one or more controllers: ["h1:7000", "h2:7000"], "h1:7000,h2:7000", or a URL such as
     "raftkv://user:secret@h1:7000,h2:7000?timeout=5". A URL may set timeout, reads, tls_cert, tls_key, tls_ca,
-    password_file and cluster_key.
+    password_file, cluster_key and insecure.
 
     Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTEXT, RAFTKV_CONTROLLERS, the
     settings file, or `raftkv local up`. The timeout, TLS files and credentials in the environment and the settings file
-    apply only in this case. On a secure local cluster, credentials in the environment always apply, and the default
-    user is `admin`. An empty target, or an empty variable that would select the cluster, is an error.
+    apply only in this case, and the file's credentials only to the file's controllers. RAFTKV_INSECURE always applies.
+    On a secure local cluster, so do credentials in the environment, and the default user is `admin`. An empty target,
+    or an empty variable that would select the cluster, is an error.
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
-    arguments = _arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
+    arguments, withheld = _arguments(
+        target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key, insecure=insecure
+    )
     client = SyncRaftKV(**arguments, trace_keys=trace_keys)
     if target is None:
         untargeted.add(client._kv._cluster)
+        client._kv._cluster.pool.withheld = withheld
     return client
 
 
@@ -82,13 +88,17 @@ def connect_async(
     user: str | None = None,
     password: str | None = None,
     cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+    insecure: bool | None = None,
     trace_keys: bool = False,
 ) -> RaftKV:
     """Like `connect`, but return an asyncio client. Await it, or use `async with raftkv.connect_async() as kv:`."""
-    arguments = _arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
+    arguments, withheld = _arguments(
+        target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key, insecure=insecure
+    )
     client = RaftKV(**arguments, trace_keys=trace_keys)
     if target is None:
         untargeted.add(client._cluster)
+        client._cluster.pool.withheld = withheld
     return client
 
 
@@ -98,7 +108,8 @@ def _arguments(
     ssl: ssl.SSLContext | None,
     reads: str | None,
     **credentials: Any,
-) -> dict[str, Any]:
+) -> tuple[dict[str, Any], str]:
+    """Return a client's arguments, and `Access.withheld`."""
     try:
         given, ambient = ({}, _ambient()) if target is None else (_parse_target(target), [])
         settings = ChainMap(given, *ambient)
@@ -111,8 +122,10 @@ def _arguments(
         raise BadRequest(str(error)) from None
     if ssl is None and access.lacks_password:
         raise BadRequest(
-            "the user has no password; specify password= or a client certificate, or set RAFTKV_PASSWORD and call "
-            "connect() without a target"
+            access.explained(
+                "the user has no password; specify password= or a client certificate, or set RAFTKV_PASSWORD and call "
+                "connect() without a target"
+            )
         )
     if ssl is None and any(access.tls):
         from raftkv.protocol.tls import client_context
@@ -129,7 +142,8 @@ def _arguments(
         "user": access.user,
         "password": rotatable(access.password, access.password_file),
         "cluster_key": access.cluster_key,
-    }
+        "insecure": access.insecure,
+    }, access.withheld
 
 
 def _ambient() -> list[dict[str, Any]]:
@@ -173,5 +187,5 @@ def _parse_url(url: str) -> dict[str, Any]:
             raise BadSettings(f"unknown URL parameter{named}; valid parameters are {', '.join(URL_KEYS)}")
         if not text and key in FILE_KEYS:
             raise BadSettings(f"the URL parameter {key} is empty; specify a file")
-        settings[key] = parse_seconds(text) if key == "timeout" else text
+        settings[key] = parse_seconds(text) if key == "timeout" else parse_switch(text) if key == "insecure" else text
     return settings

@@ -114,9 +114,12 @@ class Controllers:
         user: str | None = None,
         password: str | None = None,
         cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+        insecure: bool | None = None,
     ) -> None:
         credentials = credentials_of(user, password, cluster_key)
-        self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
+        self._cluster = Cluster(
+            controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials, insecure=insecure
+        )
 
     async def join(self, groups: Mapping[int, Sequence[str]]) -> int:
         """Add groups, given as a mapping from gid to replica addresses. Return the new configuration number.

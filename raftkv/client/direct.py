@@ -17,7 +17,7 @@ from time import monotonic
 from msgpack import Packer, unpackb
 
 from raftkv import __version__
-from raftkv.protocol.addresses import is_ip_address, split_address
+from raftkv.protocol.addresses import is_ip_address, is_loopback, split_address
 from raftkv.protocol.limits import DIAL_TIMEOUT_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
 from raftkv.protocol.runtime.native_thread import NativeThread
 from raftkv.protocol.runtime.signal_errors import is_from_signal_handler
@@ -77,11 +77,12 @@ class Link:
         timeout_s: float = 1e9,
         login: tuple[str, bytes] | None = None,
         read: bytes = b"",
+        insecure: bool = False,
     ) -> None:
         """Connect, and check that a replica of that role and group answers. Raise OSError or ValueError otherwise.
 
         The four steps (lookup, TCP, TLS, hello) take at most half of `timeout_s`, the request's timeout. `login` is a
-        user's name and secret.
+        user's name and secret. Where it needs TLS, this fails, and leaves the refusal to `Channel.check_secrecy`.
 
         `read` is a request to send inside the hello, which saves a round trip; `reply` is then its reply. It
         must change nothing, because the server receives it before its role, group and release have been checked.
@@ -96,6 +97,8 @@ class Link:
             self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
             if ssl is not None:
                 self.sock = getattr(ssl, "reloader", ssl).wrap_socket(self.sock, server_hostname=host)
+            elif login and not insecure and not is_loopback(self.sock.getpeername()[0]):
+                raise ValueError("a secret needs TLS")
             expected = KIND_HELLO_REPLY, PROTOCOL_VERSION, role, gid
             hello = pack(client_hello(cluster_id, login, read))
             self.sock.sendall(len(hello).to_bytes(4) + hello)

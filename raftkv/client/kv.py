@@ -107,12 +107,15 @@ class RaftKV:
         user: str | None = None,
         password: str | None = None,
         cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+        insecure: bool | None = None,
         trace_keys: bool = False,
     ) -> None:
         if reads not in ("leader", "follower"):
             raise BadRequest(f"reads must be 'leader' or 'follower', not {reads!r}")
         credentials = credentials_of(user, password, cluster_key)
-        self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
+        self._cluster = Cluster(
+            controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials, insecure=insecure
+        )
         self._cluster.traces_keys = trace_keys
         self._any_replica = reads == "follower"
         self._flags = FOLLOWER_OK if self._any_replica else NO_FLAGS

@@ -11,6 +11,7 @@ The settings file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
     tls_ca = "ca.crt"
     user = "app"
     password_file = "app.secret"     # or, instead of a user: cluster_key = "cluster.key"
+    insecure = true                  # allows a secret beyond loopback without TLS
     protected = true                 # the command-line clients mark the prompt and the confirmations
 
     [contexts.staging]               # for `--context staging`; it takes the same keys
@@ -46,6 +47,9 @@ TLS_KEYS = ("tls_cert", "tls_key", "tls_ca")
 FILE_KEYS = (*TLS_KEYS, "password_file", "cluster_key")
 CLUSTER_KEYS = ("controllers", "user", "password", *FILE_KEYS)
 """The settings that belong to one cluster. A context inherits none of them, so no secret reaches another cluster."""
+OWN_KEYS = ("user", "password_file", "cluster_key", "tls_cert", "tls_key", "insecure")
+"""The settings of the file that apply only to its own controllers. Its CA applies to any, so that TLS stays on."""
+SWITCH_TEXTS = {**dict.fromkeys(("1", "true", "yes", "on"), True), **dict.fromkeys(("0", "false", "no", "off"), False)}
 _PATH_KEYS = (*FILE_KEYS, "data_dir", "audit_log")
 TIMEOUT_S_DEFAULT = 10.0
 STATE_FILE = "cluster.json"
@@ -83,7 +87,7 @@ class SettingsFile:
             known = f"it has {', '.join(self.contexts)}" if self.contexts else f"add a table [{CONTEXTS}.NAME]"
             raise BadSettings(f"unknown context {name!r} in {self.path or 'the settings file'}; {known}")
         ignored = {f"RAFTKV_{key.upper()}" for key in CLUSTER_KEYS}
-        inherited = {key: value for key, value in self.client.items() if key not in CLUSTER_KEYS}
+        inherited = {key: value for key, value in self.client.items() if key not in (*CLUSTER_KEYS, "insecure")}
         variables = {variable: text for variable, text in environment.items() if variable not in ignored}
         return variables, {**inherited, **self.contexts[name]}
 
@@ -125,9 +129,15 @@ def client_settings(
 
 
 def access_variables(environment: Mapping[str, str]) -> dict[str, Any]:
-    """Return the TLS files and the credentials that variables set. Only a variable can hold the password itself."""
-    found = {key: environment.get(f"RAFTKV_{key.upper()}") for key in ("user", "password", *FILE_KEYS)}
+    """Return the TLS files, credentials and switch that variables set. Only a variable can hold the password itself."""
+    found: dict[str, Any] = {key: environment.get(f"RAFTKV_{key.upper()}") for key in ("user", "password", *FILE_KEYS)}
+    found["insecure"] = insecure_variable(environment)
     return {key: text for key, text in found.items() if text is not None}
+
+
+def insecure_variable(environment: Mapping[str, str]) -> bool | None:
+    """Return RAFTKV_INSECURE. Unlike credentials, it applies to every cluster that the process uses."""
+    return SWITCH_TEXTS.get(environment.get("RAFTKV_INSECURE", "").lower())
 
 
 # ---- the settings file
@@ -238,6 +248,10 @@ def _boolean(value: Any) -> bool:
     return value
 
 
+def parse_switch(value: Any) -> bool:
+    return _boolean(SWITCH_TEXTS.get(value.lower(), value) if isinstance(value, str) else value)
+
+
 def _number(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
         raise ValueError(f"{value!r} is not a whole number")
@@ -251,6 +265,7 @@ CLIENT_KEYS = {
     "output": parse_output,
     **_TLS_KEYS,
     **dict.fromkeys(("user", "password_file", "cluster_key"), _text),
+    "insecure": parse_switch,
 }
 _TABLE_KEYS = {**CLIENT_KEYS, "protected": _boolean}
 """The keys of a context and of the top of the file. No option or variable can turn `protected` off."""
@@ -265,6 +280,7 @@ DAEMON_KEYS = {
     **dict.fromkeys(("scrub_bytes_per_s", "max_replicas"), _number),
     "redis_timeout": _seconds,
     "replace_previous": _boolean,
+    "insecure": parse_switch,
     "join": _addresses,
     **_TLS_KEYS,
 }

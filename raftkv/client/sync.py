@@ -60,6 +60,8 @@ class SyncRaftKV:
 
     `user` and `password` log in; a password alone is that of the user "default", and a user alone needs a client
     certificate in `ssl`. Alternatively, `cluster_key` is the daemons' key or its path, and grants all permissions.
+    Without `ssl`, a secret is sent only to loopback addresses, unless `insecure` is true; its default is
+    RAFTKV_INSECURE. Other addresses raise TlsRequired.
 
     `trace_keys` adds keys to OpenTelemetry spans.
 
@@ -78,6 +80,7 @@ class SyncRaftKV:
         user: str | None = None,
         password: str | None = None,
         cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+        insecure: bool | None = None,
         trace_keys: bool = False,
     ) -> None:
         self._kv = RaftKV(
@@ -89,6 +92,7 @@ class SyncRaftKV:
             user=user,
             password=password,
             cluster_key=cluster_key,
+            insecure=insecure,
             trace_keys=trace_keys,
         )
         self._kv._cluster.router.is_blocking = True
@@ -575,9 +579,17 @@ class SyncControllers:
         user: str | None = None,
         password: str | None = None,
         cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+        insecure: bool | None = None,
     ) -> None:
         self._controllers = Controllers(
-            controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, user=user, password=password, cluster_key=cluster_key
+            controllers,
+            timeout_s=timeout_s,
+            ssl=ssl,
+            rng=rng,
+            user=user,
+            password=password,
+            cluster_key=cluster_key,
+            insecure=insecure,
         )
         self._runner = Runner(self._controllers)
 

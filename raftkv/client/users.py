@@ -19,7 +19,7 @@ from raftkv.client.rpc.retry import brief
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import CONTROLLERS_SHARD, NO_SESSION
-from raftkv.machines.commands.controller import ControlCommand, SetSecret, UserCommand
+from raftkv.machines.commands.controller import AddUser, ControlCommand, SetSecret, UserCommand
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
@@ -28,7 +28,7 @@ from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import LATEST_CONFIG, GetHealth, ListUsers
-from raftkv.protocol.users import Mode, Outcome, name_problem, names_of
+from raftkv.protocol.users import CERTIFICATE, Mode, Outcome, name_problem, names_of
 
 ANSWER_TIMEOUT_S = 1.0
 POLL_S = 0.02
@@ -106,9 +106,16 @@ async def list_users(cluster: Cluster) -> Users:
 async def submit(cluster: Cluster, command: str, change: ControlCommand) -> tuple[UserChange, bool]:
     """Have the controllers execute a command. Also return whether it revoked a credential or a permission."""
     call = cluster.call(command, is_write=True)
+    call.has_hashes = _has_hashes(change)
     await cluster.router.shard_map(call)  # brings the cluster time, with which the command is stamped
     outcome = Outcome.unpack(await cluster.write(call, CONTROLLERS_SHARD, change, int))
     return UserChange(outcome.num, outcome.has_changed), outcome.has_revoked
+
+
+def _has_hashes(change: ControlCommand) -> bool:
+    if isinstance(change, AddUser):
+        return any(each != CERTIFICATE for each in change.credentials)
+    return isinstance(change, SetSecret) and change.credential not in (None, CERTIFICATE)
 
 
 class Committed(NamedTuple):

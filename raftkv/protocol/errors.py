@@ -50,6 +50,7 @@
     │   ├── OutdatedServer         –              the daemon's release is too old (`transport/channel.py`)
     │   ├── TlsRefused            31
     │   └── NotAuthenticated      33              the credentials are missing, wrong or revoked
+    │       └── TlsRequired        –              client side: a secret would leave the machine without TLS
     ├── Malformed                 24   never      the data violates the protocol
     ├── ConnectionLost             –   redirect   client side: the connection broke after the request was sent
     │   └── NoAnswer               –   redirect   client side: sent, but no reply arrived in time
@@ -664,6 +665,12 @@ class Denied(RaftKVError):
 class HandshakeRefused(RaftKVError):
     """The handshake failed because the two sides of the connection are incompatible."""
 
+    withheld = ""
+    """Why the client didn't use the credentials in its settings file, if so. It ends the message of a refused login."""
+
+    def _explained(self, text: str) -> str:
+        return f"{text}; {self.withheld}" if self.withheld else text
+
 
 class WrongCluster(HandshakeRefused):
     """The two sides belong to different clusters. `mine` is the refusing side's cluster ID, `yours` the other's."""
@@ -739,20 +746,32 @@ class TlsRefused(HandshakeRefused):
         self.subject = subject
 
     def __str__(self) -> str:
-        return f"{self.subject} {self.reason}"
+        return self._explained(f"{self.subject} {self.reason}")
 
 
 class NotAuthenticated(HandshakeRefused):
     """The credentials are missing, wrong or revoked. The request had no effect."""
 
-    code: ClassVar[int] = 33
+    code: ClassVar[int | None] = 33
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"not authenticated: {self.reason}"
+        return self._explained(f"not authenticated: {self.reason}")
+
+
+class TlsRequired(NotAuthenticated):
+    """The client refuses to transfer a secret or its hash beyond loopback without TLS. It has sent neither."""
+
+    code = None
+
+    def __str__(self) -> str:
+        return self._explained(
+            f"{self.reason}; specify the cluster's CA with --tls-ca or RAFTKV_TLS_CA, or on a trusted network use "
+            "--insecure or RAFTKV_INSECURE=1 (in Python, ssl= or insecure=True)"
+        )
 
 
 class NoSuchGroup(BadRequest):

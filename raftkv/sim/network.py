@@ -195,7 +195,7 @@ class SimTransport(asyncio.Transport):
             return self.peer
         if name == "socket":
             return _Socket(self)
-        return default
+        return True if name == "in_memory" else default
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._high_bytes = 64 * 1024 if high is None else high

@@ -15,6 +15,7 @@ from raftkv.cli.commands.databases import in_database
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.slips import refuse_semicolon, refuse_shell_syntax, refuse_slips
 from raftkv.cli.words import SHELL_SYNTAX, Word, show_word
+from raftkv.client.settings import SWITCH_TEXTS
 
 _PREFIX_OPTIONS = ("--prefix", "--recurse", "-recurse", "--recursive", "--match", "--pattern")
 _OPTIONS_ELSEWHERE = {
@@ -161,10 +162,11 @@ def parse(
     for option, *_ in given.values():
         raise _foreign_option(table, command_row, option.names[-1])
     words_after = plain[1:]
+    # --flag=no is the same as no flag, except that it must override the settings file's `insecure`.
     return Parsed(
         command_row,
         tuple(word.data for word in words_after),
-        {key: value for key, value in options.items() if value is not False},  # --flag=no is the same as no flag
+        {key: value for key, value in options.items() if value is not False or key == "insecure"},
         tuple(word.quoted for word in words_after),
         tuple(word.data for word in program or ()),
         0 if literal_from is None else max(len(plain) - literal_from, 0),
@@ -234,20 +236,14 @@ def _option(
     raise UsageError(f"unknown option {shown}; {hint}put `--` before arguments that begin with a dash")
 
 
-_FLAG_TEXTS = {
-    **dict.fromkeys(("1", "true", "yes", "on"), True),
-    **dict.fromkeys(("0", "false", "no", "off"), False),
-}
-
-
 def _value(option: Option, name: str, text: str | None) -> Any:
     """Convert the text of an option to its value. A flag without a text is True. Raises UsageError."""
     if option.parse is None:
         if text is None:
             return True
-        if text.lower() not in _FLAG_TEXTS:
+        if text.lower() not in SWITCH_TEXTS:
             raise UsageError(f"{name} takes no value other than yes or no")
-        return _FLAG_TEXTS[text.lower()]
+        return SWITCH_TEXTS[text.lower()]
     assert text is not None
     try:
         return option.parse(text)

@@ -23,7 +23,7 @@ from raftkv.cli.credentials import click_target, credential_options
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, option, tls_options
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, describe, exit_code_of
 from raftkv.cli.output.results import Nothing, Result, Text
-from raftkv.cli.session import TIMEOUT_S_DEFAULT
+from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector
 from raftkv.cli.top.fullscreen import ENDING_SIGNALS, full_screen, handling, has_keyboard, live_console
 from raftkv.cli.top.poll import Sample, Watch
 from raftkv.cli.top.view import SORTS, View, body, screenful
@@ -66,7 +66,7 @@ def top(**options: Any) -> int:
     view = View(sort=options["sort"], interval_s=options["interval"])
 
     async def run() -> Result:
-        async with Controllers(controllers, timeout_s=timeout_s, **arguments) as client:
+        async with SdkConnector(**arguments).controllers(controllers, timeout_s) as client:
             return await monitor(client, controllers, timeout_s, view)
 
     try:

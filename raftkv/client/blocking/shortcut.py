@@ -197,7 +197,8 @@ class Shortcut:
                 self._dialing.add(first)  # before the check, because other threads run during a dial
                 if len(self._busy) + len(self._dialing) > LINKS_MAX:
                     return None
-                link = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl, self._cluster.timeout_s, login)
+                server = address, group.role, group.gid, pool.cluster_id
+                link = Link(*server, pool.ssl, self._cluster.timeout_s, login, insecure=pool.insecure)
                 self._busy[first] = link
                 keep_alive(link.sock)
             except BaseException as error:

@@ -31,6 +31,7 @@ from raftkv.protocol.errors import (
     NotLeader,
     RaftKVError,
     TlsRefused,
+    TlsRequired,
 )
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
@@ -240,6 +241,8 @@ class Caller:
                     if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
                 channel.check_server(replicas.role, replicas.gid)
+                if call.has_hashes:
+                    channel.check_secrecy("the hash of a secret")
                 verb, body = encode(request(route) if callable(request) else request, route.config_num)
                 if relayed:
                     verb, body = in_relay(verb, body)
@@ -367,6 +370,9 @@ class Caller:
         Other replicas of the group may still accept the request: this one may not have the latest user table.
         """
         call.in_flight = False
+        error.withheld = self.pool.withheld
+        if isinstance(error, TlsRequired):  # the client's own decision, which no retry changes
+            raise call.judge_final(error)
         call.last_error = error
         call.note_tried(address, error)
         call.refused.add(address)

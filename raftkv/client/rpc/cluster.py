@@ -22,6 +22,7 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
 from raftkv.client.rpc.sessions import Sessions
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
+from raftkv.client.settings import insecure_variable
 from raftkv.machines.commands.base import CONTROLLERS_SHARD, SessionCommand
 from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
@@ -89,6 +90,7 @@ class Cluster:
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         credentials: Credentials | None = None,
+        insecure: bool | None = None,
     ) -> None:
         """Raise BadRequest if there is no address, one isn't HOST:PORT, or the timeout isn't positive and finite."""
         addresses = parse_addresses(controllers)
@@ -98,7 +100,10 @@ class Cluster:
         self.addresses = addresses
         for reloader in reloaders_of(ssl, credentials):
             reloader.log = reloader.log or log  # a gateway's files are its daemon's
-        self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl, credentials))
+        if insecure is not None and not isinstance(insecure, bool):  # the text "false" would be true
+            raise BadRequest(f"insecure must be True, False or None, not {insecure!r}")
+        pool = Pool(ssl, credentials, bool(insecure_variable(os.environ)) if insecure is None else insecure)
+        self._begin(rng if rng is not None else random.SystemRandom(), pool)
         forks.watch(self)
 
     def _begin(self, rng: random.Random, pool: Pool, is_blocking: bool = False) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftkv.client.forks import let_go
 from raftkv.protocol.addresses import is_ip_address, parse_address
 from raftkv.protocol.credentials import Credentials, Password
-from raftkv.protocol.errors import BadRequest, ConnectFailed, NotAuthenticated
+from raftkv.protocol.errors import BadRequest, ConnectFailed, NotAuthenticated, TlsRequired
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.transport.channel import Channel, settle
@@ -42,8 +42,13 @@ class Pool:
     `cluster_id` is learned from the first controller that knows it, and then required of every server.
     """
 
-    def __init__(self, ssl: ssl.SSLContext | None = None, credentials: Credentials | None = None) -> None:
+    def __init__(
+        self, ssl: ssl.SSLContext | None = None, credentials: Credentials | None = None, insecure: bool = False
+    ) -> None:
         self.credentials = credentials
+        self.insecure = insecure
+        self.withheld = ""
+        """The text for `HandshakeRefused.withheld`."""
         self.cluster_id = b""
         self.ssl = ssl
         self.address = ""
@@ -124,8 +129,8 @@ class Pool:
             descriptor = channel.fileno()
             if descriptor >= 0:
                 let_go(descriptor)
-        pool = Pool(self.ssl, self.credentials)
-        pool.cluster_id = self.cluster_id
+        pool = Pool(self.ssl, self.credentials, self.insecure)
+        pool.cluster_id, pool.withheld = self.cluster_id, self.withheld
         pool.closed = self.closed
         return pool
 
@@ -165,9 +170,11 @@ class Pool:
             used = self.credentials
             try:
                 hello = Hello(cluster_id=self.cluster_id, address=self.address, credentials=used)
-                return await Channel.open(address, hello, ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S, on_stall=on_stall)
+                return await Channel.open(
+                    address, hello, ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S, on_stall=on_stall, insecure=self.insecure
+                )
             except NotAuthenticated as refusal:
-                if not isinstance(used, Password) or used.reread is None:
+                if not isinstance(used, Password) or used.reread is None or isinstance(refusal, TlsRequired):
                     raise
                 if self.credentials is not used:  # it was replaced during this attempt
                     continue

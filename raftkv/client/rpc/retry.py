@@ -121,6 +121,7 @@ class Call:
         "deadline",
         "denial",
         "first",
+        "has_hashes",
         "in_flight",
         "is_search",
         "is_write",
@@ -161,6 +162,8 @@ class Call:
         self.task_deadline = task_deadline()
         self.timeout_s = timeout_s if self.task_deadline is None else bounded_s(timeout_s, now)
         self.deadline = now + self.timeout_s
+        self.has_hashes = False
+        """Whether the request contains hashes of secrets."""
         self.unknown = False
         self.in_flight = False
         self.first: FirstAttempt | None = None

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.protocol.addresses import is_ip_address, split_address
+from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import (
     ConnectFailed,
     ConnectionLost,
@@ -24,6 +25,7 @@ from raftkv.protocol.errors import (
     NotLeader,
     RaftKVError,
     TlsRefused,
+    TlsRequired,
     Unavailable,
     WrongPeer,
 )
@@ -79,6 +81,7 @@ class Channel:
         self._loop = asyncio.get_running_loop()
         self._hello_reply: asyncio.Future[Hello] | None = self._loop.create_future()
         self._connection: Connection | None = None
+        self._may_send_secrets = False
         self._pending: dict[int, tuple[Callable[[Any], None], float, float, float]] = {}
         """The requests in flight, by ID: the reply callback, the deadline, the timeout, and the latest deadline."""
         self._sent_bytes = 0
@@ -103,19 +106,28 @@ class Channel:
         ssl: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_TIMEOUT_S,
         on_stall: Callable[[ConnectFailed], None] | None = None,
+        insecure: bool = False,
     ) -> Channel:
         """Connect and exchange hellos. `dial` describes `timeout_s` and `on_stall`.
 
         Raise ConnectFailed if no connection can be made, or the server's hello doesn't come in time. If the server
-        refuses, raise its error, and if its release is too old, OutdatedServer.
+        refuses, raise its error, and if its release is too old, OutdatedServer. A hello with a secret is subject to
+        `check_secrecy`, unless `insecure` is true.
         """
         channel = cls(address)
+        channel._may_send_secrets = insecure or ssl is not None
+
+        def checked_hello() -> Hello:
+            if isinstance(hello.credentials, Password) and hello.credentials.secret:
+                channel.check_secrecy("the user's secret")
+            return hello
+
         hello_reply = channel._hello_reply
         assert hello_reply is not None
-        channel._connection = await dial(
+        await dial(
             address,
             channel._make_connection,
-            lambda: hello,
+            checked_hello,
             hello_reply,
             ssl=ssl,
             timeout_s=timeout_s,
@@ -154,6 +166,18 @@ class Channel:
             expected = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
             self.misdirected()
             raise WrongPeer(f"{self.address} is {hello}, not {expected}; check the addresses")
+
+    def check_secrecy(self, what: str) -> None:
+        """Raise TlsRequired if `what`, a secret or its hash, would leave this machine unencrypted on this connection.
+
+        The socket's peer address decides, because a host name may resolve to anything.
+        """
+        if self._may_send_secrets:
+            return
+        if self._connection is None or not self._connection.peername:  # it was reset at once
+            raise ConnectFailed(self.address, "closed")
+        if not self._connection.is_local():
+            raise TlsRequired(f"refusing to transfer {what} without TLS, because {self.address} is not on loopback")
 
     def misdirected(self) -> None:
         """Close an idle channel whose host name may have led to the wrong daemon, so that it is resolved again."""
@@ -282,7 +306,8 @@ class Channel:
             deliver(NoAnswer(f"{self.address}: no answer within {timeout_s:.3g} s"))
 
     def _make_connection(self) -> Connection:
-        return Connection(self._on_frame, self._on_lost, label=self.address, reads_when_congested=True)
+        self._connection = Connection(self._on_frame, self._on_lost, label=self.address, reads_when_congested=True)
+        return self._connection
 
     def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
         if frame[KIND] == KIND_REFUSED:

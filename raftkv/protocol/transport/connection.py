@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-from raftkv.protocol.addresses import format_address
+from raftkv.protocol.addresses import format_address, is_loopback, split_address
 from raftkv.protocol.errors import Busy, Malformed, NotAuthenticated, RaftKVError
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.limits import (
@@ -268,6 +268,11 @@ class Connection(asyncio.Protocol):
         """Return the file descriptor of the connection's socket, or -1 if there is no socket, or none any more."""
         sock = self._transport.get_extra_info("socket") if self._transport is not None else None
         return -1 if sock is None else int(sock.fileno())
+
+    def is_local(self) -> bool:
+        """Whether the bytes stay on this machine: the peer is on loopback, or the network is the simulator's."""
+        in_memory = self._transport is not None and self._transport.get_extra_info("in_memory")
+        return in_memory or is_loopback(split_address(self.peername)[0])
 
     def certificate_name(self) -> str | None:
         """Return the common name of the other end's verified certificate; None if it has presented none."""
