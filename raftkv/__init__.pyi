@@ -85,6 +85,7 @@ from raftkv.protocol.errors import Superseded as Superseded
 from raftkv.protocol.errors import TargetExists as TargetExists
 from raftkv.protocol.errors import Timeout as Timeout
 from raftkv.protocol.errors import TlsRefused as TlsRefused
+from raftkv.protocol.errors import TlsRequired as TlsRequired
 from raftkv.protocol.errors import TooLarge as TooLarge
 from raftkv.protocol.errors import TooOld as TooOld
 from raftkv.protocol.errors import Unavailable as Unavailable

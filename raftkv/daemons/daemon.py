@@ -410,7 +410,8 @@ class Daemon:
         status = self.status(client.sees_txids)
         is_relayed = client.login.users_num >= 0  # the relay has the cluster key, but its user may have no permission
         if is_relayed or not client.login.permissions.allows(MONITOR):
-            client.reply(request_id, {name: value for name, value in status.items() if name in PUBLIC_STATUS})
+            public = PUBLIC_STATUS + ("members",) * (self.options.role == "controller")  # HTTP gateways follow them
+            client.reply(request_id, {name: value for name, value in status.items() if name in public})
         else:
             client.reply(request_id, status)
 

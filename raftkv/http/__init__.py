@@ -3,7 +3,8 @@
     server        the listener, its certificate, and the shutdown
     connection    the limits of one connection, added to uvicorn's protocol
     app           the steps of every request: browser checks, the login, the handler, and sending the reply
-    logins        one SDK client for each caller's credentials
+    logins        who is served, and one SDK client for each caller's credentials
+    cluster       the controllers' current addresses, and the authentication mode
     operations    the table of all operations, which drives both `app` and `openapi`
     messages      the types of queries, bodies and replies; `decoding` fills them in
     exchange      what a handler gets and returns, and its share of the `limits`

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import lru_cache, partial
 
 import msgspec
@@ -19,7 +19,7 @@ import raftkv
 from raftkv.http import openapi, problems
 from raftkv.http.decoding import decode_body, decode_query
 from raftkv.http.exchange import Quotas, Request, Stream, json_reply
-from raftkv.http.logins import ANONYMOUS, Login, Logins, credentials_in
+from raftkv.http.logins import Login, Logins, credentials_in
 from raftkv.http.messages import Failure, Health
 from raftkv.http.operations import OPERATIONS, Operation
 from raftkv.http.problems import Problem, problem_of
@@ -94,13 +94,13 @@ class Gateway:
 
     async def _ready(self, request: Request, send: Send) -> None:
         """This accepts any `Host`, as load balancers need, so its error must not name the cluster's addresses."""
+        follower = self._logins.follower
         try:
-            with suppress(raftkv.NotAuthenticated):
-                async with await self._logins.get(ANONYMOUS) as login:
-                    await login.check()
-                    await login.kv.ping()
+            await follower.refresh()
         except raftkv.RaftKVError:
             raise Problem("unavailable", "the gateway can't reach the controllers; get a key to see why") from None
+        if follower.refusal:
+            raise Problem("unavailable", follower.refusal)
         await self._live(request, send)
 
 

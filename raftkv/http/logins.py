@@ -1,15 +1,18 @@
-"""Caches one SDK client for each user and secret. The cluster checks every request, so revocations apply."""
+"""Decides who is served, and caches one SDK client for each user and secret.
+
+The cluster checks every request, so revocations apply. It refuses a wrong secret in every authentication mode.
+"""
 
 from __future__ import annotations
 
 import base64
-import ssl
 from collections import OrderedDict
 from typing import NamedTuple
 
 import raftkv
+from raftkv.http.cluster import Cluster, Follower
 from raftkv.http.limits import LOGINS_MAX
-from raftkv.http.problems import NO_LOGIN
+from raftkv.http.problems import NO_LOGIN, Problem
 
 
 class Credentials(NamedTuple):
@@ -18,58 +21,38 @@ class Credentials(NamedTuple):
 
 
 ANONYMOUS = Credentials(None, None)
-
-
-class Cluster(NamedTuple):
-    """How to reach the cluster. `has_certificate` says that `ssl` presents a client certificate."""
-
-    controllers: tuple[str, ...]
-    timeout_s: float
-    ssl: ssl.SSLContext | None = None
-    has_certificate: bool = False
+NOT_LENT = "the gateway has a client certificate, which it doesn't lend to callers without a login"
 
 
 class Login:
-    """The client for one caller's credentials. `async with` keeps it open for a request.
+    """The client for one caller's credentials. `async with` keeps it open for a request."""
 
-    The client is created directly, because `connect_async` would add credentials from the gateway's environment.
-    """
-
-    def __init__(self, cluster: Cluster, credentials: Credentials) -> None:
-        user, secret = credentials
-        addresses, timeout_s, tls, has_certificate = cluster
+    def __init__(self, follower: Follower, credentials: Credentials) -> None:
         try:
-            self.kv = raftkv.RaftKV(addresses, timeout_s=timeout_s, ssl=tls, user=user, password=secret)
+            self.kv = follower.client(*credentials)
         except raftkv.BadRequest:
             raise raftkv.NotAuthenticated(NO_LOGIN) from None
         self.requests = 0
         self.is_retired = False
         self._is_accepted = False
-        self._controllers = None
-        if user is None and has_certificate:
-            self._controllers = raftkv.Controllers(addresses, timeout_s=timeout_s, ssl=tls)
+        self._follower = follower
 
     async def check(self) -> None:
-        """Raise NotAuthenticated unless the caller may use `kv`. Call it for each request, and each part of a stream.
+        """Raise an error unless the caller may use `kv`. Call it for each request, and each part of a stream.
 
-        The cluster takes a connection without a secret for the user that its certificate names. So an anonymous caller
-        may use the gateway's certificate only while authentication is not on.
+        The mode is read after the login, because without authentication a starting daemon accepts any secret briefly.
         """
-        if self._controllers is not None:
-            try:
-                is_on = (await self._controllers.users()).mode == "on"
-            except raftkv.Denied:
-                is_on = True
-            if is_on:
-                raise raftkv.NotAuthenticated(NO_LOGIN)
-        elif not self._is_accepted:
+        follower, is_new = self._follower, not self._is_accepted
+        if is_new:
             await self.kv.ping()
+        if follower.needs_auth and (is_new or follower.refusal):
+            await follower.refresh()
+            if follower.refusal:
+                raise Problem("unavailable", follower.refusal)
         self._is_accepted = True
 
     async def close(self) -> None:
         await self.kv.close()
-        if self._controllers is not None:
-            await self._controllers.close()
 
     async def __aenter__(self) -> Login:
         self.requests += 1
@@ -84,18 +67,22 @@ class Login:
 
 
 class Logins:
-    """At most LOGINS_MAX logins, the least recently used first. There is always room for the anonymous one too."""
+    """At most LOGINS_MAX logins, the least recently used first."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: Cluster, *, needs_auth: bool) -> None:
+        self.follower = Follower(cluster, needs_auth=needs_auth)
+        self._anonymous_refusal = NOT_LENT if cluster.has_certificate else "a login is required" * needs_auth
         self._cached: OrderedDict[Credentials, Login] = OrderedDict()
 
     async def get(self, credentials: Credentials) -> Login:
-        """Return the caller's login, which it must enter at once. Raise NotAuthenticated or Busy."""
+        """Return the caller's login, which it must enter at once. Raise Problem, NotAuthenticated or Busy."""
+        if self._anonymous_refusal and credentials == ANONYMOUS:
+            advice = "send a user name and its secret with Basic authentication (curl --user)"
+            raise Problem("not_authenticated", self.follower.refusal or f"{self._anonymous_refusal}; {advice}")
         cached = self._cached
         while (login := cached.get(credentials)) is None or login.is_retired:
-            if login is not None or len(cached) < LOGINS_MAX or credentials == ANONYMOUS:
-                cached[credentials] = Login(self._cluster, credentials)
+            if login is not None or len(cached) < LOGINS_MAX:
+                cached[credentials] = Login(self.follower, credentials)
                 continue
             idle = [each for each in cached if not cached[each].requests]
             if not idle:
@@ -107,6 +94,7 @@ class Logins:
     async def close(self) -> None:
         while self._cached:
             await self._cached.popitem()[1].close()
+        await self.follower.close()
 
 
 def credentials_in(authorization: bytes | None) -> Credentials:

@@ -83,6 +83,8 @@ def problem_of(error: Exception, *, is_write: bool) -> Problem:
     if is_write and (not error.definite or isinstance(error, raftkv.Expired)):
         txid = error.txid.hex() if isinstance(error, raftkv.CommitUnknown) else None
         return Problem("outcome_unknown", str(error), txid=txid)
+    if isinstance(error, raftkv.TlsRequired):
+        return Problem("unavailable", f"{error.reason}; start the gateway with --tls-ca, or with --insecure")
     if isinstance(error, raftkv.NotAuthenticated):
         return Problem("not_authenticated", NO_LOGIN)
     return Problem(next(code for kind, code in _CODES if isinstance(error, kind)), str(error))

@@ -36,7 +36,7 @@ class Reply(NamedTuple):
 class Gateway:
     """`limits` replaces constants of raftkv/http/limits.py. `tls` is the client's context, if the gateway has HTTPS."""
 
-    def __init__(self, folder, *arguments, environment=None, limits=None, tls=None):
+    def __init__(self, folder, *arguments, environment=None, limits=None, tls=None, host="127.0.0.1"):
         self.port = free_port()
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.port}"
         self.popen = None
@@ -47,7 +47,7 @@ class Gateway:
             f"from raftkv.http import limits; assert {set(limits or ())!r} <= vars(limits).keys(); "
             f"vars(limits).update({limits or {}!r}); from raftkv.cli.main import raftkv; raftkv()"
         )
-        self._command = [sys.executable, "-P", "-c", program, "http", "--listen", f"127.0.0.1:{self.port}", *arguments]
+        self._command = [sys.executable, "-P", "-c", program, "http", "--listen", f"{host}:{self.port}", *arguments]
 
     def start(self):
         starts = self.log().count(" serving ")

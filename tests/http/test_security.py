@@ -112,7 +112,7 @@ def test_logins_are_bounded(secure, admin, tmp_path):
         assert any(each["event"] == "changes" for each in events)
 
 
-def test_certificate_of_the_gateway_is_not_lent_once_authentication_is_on(tmp_path):
+def test_certificate_of_the_gateway_is_never_lent(tmp_path):
     authority, key = Authority(tmp_path / "ca"), tmp_path / "key"
     node, own = authority.issue("node"), authority.issue("root")
     key.write_text(new_secret())
@@ -122,31 +122,21 @@ def test_certificate_of_the_gateway_is_not_lent_once_authentication_is_on(tmp_pa
         admin = stack.enter_context(
             raftkv.SyncControllers(cluster.addresses, ssl=tls, cluster_key=key, timeout_s=HANG_S)
         )
-        gateway = stack.enter_context(Gateway(tmp_path, "--controllers", cluster.addresses, *own.options))
-        assert gateway.ask("PUT", "/v1/kv/key", b"v").status == 200
+        arguments = ["--controllers", cluster.addresses, *own.options]
+        gateway = stack.enter_context(Gateway(tmp_path, *arguments))
+        switched = stack.enter_context(Gateway(tmp_path, *arguments, "--insecure"))
         app = user(admin, "app")
         admin.use_certificate("root")
         admin.allow("root", "admin")
-        with gateway.watch("key=key") as events, gateway.socket() as late:
-            late.sendall(
-                b"PUT /v1/kv/key HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n"
-            )
-            assert late.recv(100).startswith(b"HTTP/1.1 100 ")
-            admin.set_auth("on")
-            late.sendall(b"v")
-            assert late.recv(12) == b"HTTP/1.1 401"
+        for mode in ("off", "trial", "on"):
+            admin.set_auth(mode)
             with raftkv.connect(cluster.addresses, ssl=raftkv.client_context(*own), timeout_s=HANG_S) as kv:
                 kv.put("key", "secret")  # the certificate alone has full access
-            assert last_code(events) == ["not_authenticated"]
-        for headers in (None, basic("root", ""), basic("root", " \t"), basic("", ""), basic("root", "wrong")):
-            assert_refuses_all(gateway, headers)
+            for headers in (None, basic("root", ""), basic("root", " \t"), basic("", ""), basic("root", "wrong")):
+                assert_refuses_all(gateway, headers)
+            assert_refuses_all(switched)
+            assert [gateway.get(path, app).status for path in ("/v1/kv/app/a", "/readyz")] == [404, 200]
         assert gateway.get("/v1/kv/key", app).problem == (403, "denied")
-        assert gateway.get("/v1/kv/app/a", app).status == 404
-        admin.new_secret("other")
-        admin.allow("other", "admin")
-        admin.deny("root", "admin")
-        admin.allow("root", "read")
-        assert_refuses_all(gateway)
 
 
 @pytest.mark.parametrize(

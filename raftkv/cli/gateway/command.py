@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import ipaddress
 import logging
 import os
 import re
@@ -22,7 +21,8 @@ from raftkv.protocol.addresses import split_address
 from raftkv.protocol.tls import BadTls
 
 PACKAGES = ("starlette", "uvicorn", "httptools")
-_TLS_VARIABLES = [f"RAFTKV_{key.upper()}" for key in TLS_KEYS]
+_KEYS = (*TLS_KEYS, "insecure")
+_VARIABLES = [f"RAFTKV_{key.upper()}" for key in _KEYS]
 
 _HELP = """Serve the HTTP API of a cluster, until SIGTERM or Ctrl-C.
 
@@ -33,7 +33,9 @@ _HELP = """Serve the HTTP API of a cluster, until SIGTERM or Ctrl-C.
 
 The gateway keeps no state, so you can run any number of them. It has no credentials: each request runs as the user of
 its Basic authentication. The --tls-* options are for the connections to the cluster, and the --https-* options for
-those from callers. This command needs `raftkv[http]`; see `raftkv manual http`.
+those from callers. Beyond loopback, it needs HTTPS and a cluster with authentication.
+
+This command needs `raftkv[http]`; see `raftkv manual http`.
 """
 
 
@@ -55,6 +57,7 @@ those from callers. This command needs `raftkv[http]`; see `raftkv manual http`.
 @option("--context", metavar="NAME", help="Use the cluster of the table [contexts.NAME] in the settings file.")
 @option("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Timeout of each request.")
 @tls_options
+@option("--insecure", is_flag=True, help="Beyond loopback, allow plain HTTP, an open cluster, and secrets without TLS.")
 @option("--access-log", is_flag=True, help="Log each request's address, URL and status. URLs contain keys.")
 @log_options
 def http(**options: Any) -> None:
@@ -63,8 +66,8 @@ def http(**options: Any) -> None:
         raise LocalFailure(f"`http` needs {', '.join(missing)}, which this installation lacks; {advice}")
     import uvloop
 
-    from raftkv.http.logins import Cluster
-    from raftkv.http.server import Certificate, serve
+    from raftkv.http.cluster import Cluster
+    from raftkv.http.server import Certificate, Unsafe, serve
 
     try:
         host, port = split_address(options["listen"])
@@ -84,27 +87,24 @@ def http(**options: Any) -> None:
         raise UsageError(str(error)) from None
 
     selection = click_selection()
-    variables = {name: text for name, text in selection.environment.items() if name in _TLS_VARIABLES}
-    file = {name: path for name, path in selection.file.items() if name in TLS_KEYS}
-    files = select_access(selection.controllers, selection.given, variables, file).tls
-    cluster = Cluster(selection.controllers, selection.settings["timeout_s"], client_ssl(*files), bool(files[0]))
+    variables = {name: text for name, text in selection.environment.items() if name in _VARIABLES}
+    file = {name: value for name, value in selection.file.items() if name in (*_KEYS, "controllers")}
+    access = select_access(selection.controllers, selection.given, variables, file)
+    tls, has_certificate = client_ssl(*access.tls), bool(access.tls[0])
+    timeout_s = selection.settings["timeout_s"]
+    cluster = Cluster(selection.controllers, timeout_s, tls, has_certificate, bool(access.insecure))
 
     logs.configure_logging(options["log_level"], options["log_format"], {"role": "http"})
     logging.getLogger("uvicorn.access").propagate = options["access_log"]
-    if https is None and not _is_loopback(host):
-        logging.warning("%s accepts secrets and data without encryption; see --https-cert", options["listen"])
+    if access.withheld:
+        logging.warning("%s", access.withheld)
     gc.freeze()  # or each full collection would examine all modules
     try:
         uvloop.run(serve(cluster, host, port, hosts, https))
+    except Unsafe as error:
+        raise UsageError(str(error)) from None
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
         raise LocalFailure(f"can't listen on {options['listen']}: {reason}; choose another --listen") from None
     finally:
         logs.flush()
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

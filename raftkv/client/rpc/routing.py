@@ -32,6 +32,7 @@ from raftkv.protocol.errors import (
     HandshakeRefused,
     Malformed,
     NoAnswer,
+    NotLeader,
     RaftKVError,
     ServerError,
     Timeout,
@@ -40,8 +41,8 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.group_ids import COORDINATOR, SHARDKV, GroupId
 from raftkv.protocol.levels import FLOOR
-from raftkv.protocol.replies.config import ClusterVersion
-from raftkv.protocol.requests.cluster import GetConfig, Locations
+from raftkv.protocol.replies.config import ClusterVersion, ControllerHealth
+from raftkv.protocol.requests.cluster import GetConfig, GetHealth, Locations
 from raftkv.protocol.typed import decode
 
 T = TypeVar("T")
@@ -349,6 +350,30 @@ class Router:
         if replicas.is_unreachable or _is_unreachable(call, replicas):
             self._add_current_controllers()
         return self._controllers
+
+    @property
+    def controllers(self) -> tuple[str, ...]:
+        """The addresses at which this client looks for the controllers at present."""
+        return self._controllers.replicas.addresses
+
+    @property
+    def current_controllers(self) -> tuple[str, ...]:
+        return self._current_controllers
+
+    async def follow_controllers(self, call: Call) -> str:
+        """Save the controllers' current addresses, and return the authentication mode. This needs no login.
+
+        The connection is not kept, because daemons limit those that don't log in.
+        """
+        try:
+            health = await self._caller.ask(call, self.controllers_route, GetHealth(), _health)
+        except RaftKVError:
+            self._add_current_controllers()  # a removed controller may still answer
+            raise
+        finally:
+            self._caller.pool.keep_only(())
+        self._current_controllers = tuple(filter(None, health.members.values()))
+        return health.auth.mode
 
     async def fetch(self, call: Call, num: Any) -> Fetched:
         """Ask a controller for shard map `num`, bypassing the cache. Raise NoSuchConfig and what `calls` raises.
@@ -685,6 +710,13 @@ def _fetched(body: Any) -> Fetched:
         )
     except (ValueError, Malformed) as error:
         raise ServerError(ServerError.code, str(error)) from None
+
+
+def _health(body: Any) -> ControllerHealth:
+    health = decode(ControllerHealth, body)
+    if health.leader is None:  # it may have been removed, or be cut off
+        raise NotLeader(None)
+    return health
 
 
 def _locations(groups: Any) -> dict[int, tuple[str, ...]]:

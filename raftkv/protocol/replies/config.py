@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, NamedTuple
 
-from msgspec import Meta
+from msgspec import Meta, Struct, field
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.fields import Gid, Number
@@ -55,6 +55,18 @@ class ConfigReply(NamedTuple):
     losses: Losses
     restore: Restore
     auth: Auth
+
+
+class _AuthHealth(Struct):
+    mode: str
+
+
+class ControllerHealth(Struct):
+    """What a client without a login learns from HEALTH instead. 0.6.0 shows `members` only to those with `monitor`."""
+
+    leader: int | None
+    auth: _AuthHealth
+    members: dict[str, str | None] = field(default_factory=dict)
 
 
 def decode_config_reply(body: Any) -> ConfigReply:

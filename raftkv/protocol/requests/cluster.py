@@ -54,7 +54,7 @@ class GetStatus(Request):
 
 
 class GetHealth(Request, forbid_unknown_fields=False):
-    """Reply: a `StatusReply`, or only its public part if the client lacks `monitor`."""
+    """Reply: a `StatusReply`, or without `monitor` only its public part, plus a controller's `members`."""
 
     verb = Verb.HEALTH
     label = "health"
