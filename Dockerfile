@@ -6,6 +6,7 @@ ARG BASE_IMAGE=python:3.11-slim-bookworm
 FROM ${BASE_IMAGE} AS runtime
 # /data is world-writable, so that its volume works with any `--user`.
 RUN useradd --uid 10001 --create-home raftkv && install --directory --owner raftkv --group raftkv --mode 1777 /data
+# A daemon that listens on all addresses needs TLS and authentication, or RAFTKV_INSECURE=1.
 ENV PATH=/opt/raftkv/bin:$PATH RAFTKV_LISTEN=0.0.0.0:8000 RAFTKV_DATA_DIR=/data
 USER raftkv
 WORKDIR /home/raftkv

@@ -2,9 +2,13 @@
 # own volume, on a network reachable only from this machine. Run `docker-compose up --build` in the repository root
 # (.env selects this file), then `docker exec -it kv raftkv-kv` and `docker exec -it ctl raftkv-ctl`.
 #
+# Every connection needs TLS and a login. `secure-files` creates the certificates and the cluster key, and
+# `secure-admin` the user admin, as whom `kv` and `ctl` log in. The volume secure-client has what a client needs: ca.pem
+# and admin.secret. The jobs run at every `up`, and do only what is missing, so they also finish an interrupted start.
+#
 # The groups are joined automatically when the cluster is new; set RAFTKV_BOOTSTRAP=none to join them yourself.
 # RAFTKV_IMAGE sets the image name. With RAFTKV_LOG_FORMAT=json the daemons log one JSON object per line.
-# `docker-compose --profile http up` adds the HTTP gateway at http://127.0.0.1:7080; RAFTKV_HTTP_PORT sets that port.
+# `docker-compose --profile http up` adds the HTTP gateway at https://127.0.0.1:7080; RAFTKV_HTTP_PORT sets that port.
 
 x-controllers: &controllers controller-0:8000,controller-1:8000,controller-2:8000
 x-log-format: &log-format ${RAFTKV_LOG_FORMAT:-text}
@@ -16,147 +20,217 @@ x-image: &image
   dns_opt: ["ndots:1"]
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}
 
-x-first-daemon: &first-daemon
+x-job: &job
+  <<: *image
+  healthcheck: {disable: true}
+  tmpfs: /data
+  entrypoint: [sh, -euc]
+
+x-daemon: &daemon
   <<: *image
   restart: unless-stopped
   stop_grace_period: 30s
+  depends_on:
+    secure-files: {condition: service_completed_successfully}
 
-# The other services depend on controller-0, which builds the image.
-x-daemon: &daemon
-  <<: *first-daemon
-  depends_on: [controller-0]
+x-daemon-files: &daemon-files secure-daemon:/etc/raftkv/secure:ro
+
+x-daemon-settings: &daemon-settings
+  RAFTKV_CONTROLLERS: *controllers
+  RAFTKV_LOG_FORMAT: *log-format
+  RAFTKV_TLS_CA: /etc/raftkv/secure/ca.pem
+  RAFTKV_TLS_CERT: /etc/raftkv/secure/tls.pem
+  RAFTKV_TLS_KEY: /etc/raftkv/secure/tls.key
+  RAFTKV_TLS_CLIENTS: optional
+  RAFTKV_CLUSTER_KEY: /etc/raftkv/secure/cluster.key
+  RAFTKV_AUTH: "on"
+  RAFTKV_INSECURE:  # from your environment; lets daemons start on open data, so that secure-admin can secure it
 
 x-controller: &controller
-  RAFTKV_CONTROLLERS: *controllers
+  <<: *daemon-settings
   RAFTKV_PEERS: 0=controller-0:8000,1=controller-1:8000,2=controller-2:8000
-  RAFTKV_LOG_FORMAT: *log-format
 
 x-group-1: &group-1
-  RAFTKV_CONTROLLERS: *controllers
+  <<: *daemon-settings
   RAFTKV_PEERS: 0=shardkv1-0:8000,1=shardkv1-1:8000,2=shardkv1-2:8000
-  RAFTKV_LOG_FORMAT: *log-format
 
 x-group-2: &group-2
-  RAFTKV_CONTROLLERS: *controllers
+  <<: *daemon-settings
   RAFTKV_PEERS: 0=shardkv2-0:8000,1=shardkv2-1:8000,2=shardkv2-2:8000
-  RAFTKV_LOG_FORMAT: *log-format
 
 x-coordinator: &coordinator
-  RAFTKV_CONTROLLERS: *controllers
+  <<: *daemon-settings
   RAFTKV_PEERS: 0=coordinator-0:8000,1=coordinator-1:8000,2=coordinator-2:8000
-  RAFTKV_LOG_FORMAT: *log-format
+
+x-client-settings: &client-settings
+  RAFTKV_CONTROLLERS: *controllers
+  RAFTKV_TLS_CA: /client/ca.pem
+  RAFTKV_USER: admin
+  RAFTKV_PASSWORD_FILE: /client/admin.secret
 
 # A client container has no data and needs no graceful shutdown: it only waits for `docker exec`.
 x-client: &client
-  <<: *image
+  <<: *job
   restart: unless-stopped
   entrypoint: [sleep, infinity]
   stop_signal: SIGKILL
-  healthcheck: {disable: true}
-  tmpfs: /data
-  environment: {RAFTKV_CONTROLLERS: *controllers}
+  environment: *client-settings
+  volumes: ["secure-client:/client:ro"]
   depends_on:
     bootstrap: {condition: service_completed_successfully}
 
 services:
-  controller-0:
-    <<: *first-daemon
+  # All other services depend on this one, which builds the image. No other mounts the CA's key.
+  secure-files:
+    <<: *job
     build:
       context: ..
       args: {RAFTKV_COMPILE: "${RAFTKV_COMPILE:-1}", RAFTKV_OPTIMIZE: "${RAFTKV_OPTIMIZE:-1}"}
       labels: {raftkv.project: "${COMPOSE_PROJECT_NAME:-raftkv}"}
+    container_name: secure-files
+    user: root
+    network_mode: none
+    volumes: ["secure-ca:/ca", "secure-daemon:/daemon", "secure-gateway:/gateway", "secure-client:/client"]
+    command:
+      - |
+        names=daemon
+        for group in controller shardkv1 shardkv2 shardkv3 coordinator; do
+            names=$$names+$$group-0+$$group-1+$$group-2
+        done
+        RAFTKV_CONFIG= raftkv secure /ca --days 3650 --hosts $$names,gateway >/dev/null
+        for file in ca.pem tls.pem tls.key; do
+            cp /ca/hosts/daemon/$$file /daemon
+            cp /ca/hosts/gateway/$$file /gateway
+        done
+        cp /ca/hosts/daemon/cluster.key /daemon
+        cp /ca/ca.pem /client
+        chown -R raftkv: /daemon /gateway /client
+
+  controller-0:
+    <<: *daemon
     container_name: controller-0
     command: controller --id 0
     environment: *controller
-    volumes: ["controller-0:/data"]
+    volumes: ["controller-0:/data", *daemon-files]
 
   controller-1:
     <<: *daemon
     container_name: controller-1
     command: controller --id 1
     environment: *controller
-    volumes: ["controller-1:/data"]
+    volumes: ["controller-1:/data", *daemon-files]
 
   controller-2:
     <<: *daemon
     container_name: controller-2
     command: controller --id 2
     environment: *controller
-    volumes: ["controller-2:/data"]
+    volumes: ["controller-2:/data", *daemon-files]
 
   shardkv1-0:
     <<: *daemon
     container_name: shardkv1-0
     command: shardkv --gid 1 --id 0
     environment: *group-1
-    volumes: ["shardkv1-0:/data"]
+    volumes: ["shardkv1-0:/data", *daemon-files]
 
   shardkv1-1:
     <<: *daemon
     container_name: shardkv1-1
     command: shardkv --gid 1 --id 1
     environment: *group-1
-    volumes: ["shardkv1-1:/data"]
+    volumes: ["shardkv1-1:/data", *daemon-files]
 
   shardkv1-2:
     <<: *daemon
     container_name: shardkv1-2
     command: shardkv --gid 1 --id 2
     environment: *group-1
-    volumes: ["shardkv1-2:/data"]
+    volumes: ["shardkv1-2:/data", *daemon-files]
 
   shardkv2-0:
     <<: *daemon
     container_name: shardkv2-0
     command: shardkv --gid 2 --id 0
     environment: *group-2
-    volumes: ["shardkv2-0:/data"]
+    volumes: ["shardkv2-0:/data", *daemon-files]
 
   shardkv2-1:
     <<: *daemon
     container_name: shardkv2-1
     command: shardkv --gid 2 --id 1
     environment: *group-2
-    volumes: ["shardkv2-1:/data"]
+    volumes: ["shardkv2-1:/data", *daemon-files]
 
   shardkv2-2:
     <<: *daemon
     container_name: shardkv2-2
     command: shardkv --gid 2 --id 2
     environment: *group-2
-    volumes: ["shardkv2-2:/data"]
+    volumes: ["shardkv2-2:/data", *daemon-files]
 
   coordinator-0:
     <<: *daemon
     container_name: coordinator-0
     command: coordinator --id 0
     environment: *coordinator
-    volumes: ["coordinator-0:/data"]
+    volumes: ["coordinator-0:/data", *daemon-files]
 
   coordinator-1:
     <<: *daemon
     container_name: coordinator-1
     command: coordinator --id 1
     environment: *coordinator
-    volumes: ["coordinator-1:/data"]
+    volumes: ["coordinator-1:/data", *daemon-files]
 
   coordinator-2:
     <<: *daemon
     container_name: coordinator-2
     command: coordinator --id 2
     environment: *coordinator
-    volumes: ["coordinator-2:/data"]
+    volumes: ["coordinator-2:/data", *daemon-files]
+
+  # A new cluster starts with authentication on. An existing, open one can turn it on once all its daemons are up.
+  secure-admin:
+    <<: *job
+    container_name: secure-admin
+    environment:
+      RAFTKV_CONTROLLERS: *controllers
+      RAFTKV_TLS_CA: /client/ca.pem
+      RAFTKV_TIMEOUT: 60
+    volumes: [*daemon-files, "secure-client:/client"]
+    command:
+      - |
+        as_admin() { raftkv-ctl --user admin --password-file /client/admin.secret "$$@"; }
+        with_key() { raftkv-ctl --cluster-key /etc/raftkv/secure/cluster.key "$$@"; }
+        fail() { echo "secure-admin: $$*" >&2; exit 1; }
+        mode=$$(with_key auth) || fail 'the controllers do not respond; see `docker-compose logs controller-0`.' \
+            'If they refuse to start without authentication, run `RAFTKV_INSECURE=1 docker-compose up -d` once.'
+        if [ ! -e /client/admin.secret ] || ! as_admin auth >/dev/null; then
+            umask 077
+            with_key secret admin >/client/new.secret
+            with_key allow admin admin
+            mv /client/new.secret /client/admin.secret
+        fi
+        [ "$$mode" != on ] || exit 0
+        for pause in 0 2 5 10 20; do
+            sleep $$pause
+            with_key auth on && exit
+        done
+        fail 'authentication is still off, because it needs all daemons. Run `docker-compose up` again; if the' \
+            'cluster has a third group, with `-f compose/compose.yaml -f compose/scale.yaml`.'
+    depends_on:
+      [controller-0, controller-1, controller-2, shardkv1-0, shardkv1-1, shardkv1-2, shardkv2-0, shardkv2-1, shardkv2-2,
+       coordinator-0, coordinator-1, coordinator-2]
 
   bootstrap:
-    <<: *image
+    <<: *job
     container_name: bootstrap
-    healthcheck: {disable: true}
-    tmpfs: /data
     environment:
+      <<: *client-settings
       RAFTKV_BOOTSTRAP: ${RAFTKV_BOOTSTRAP:-}
-      RAFTKV_CONTROLLERS: *controllers
       RAFTKV_TIMEOUT: 60
-    entrypoint: [sh, -euc]
+    volumes: ["secure-client:/client:ro"]
     command:
       - |
         [ "$$RAFTKV_BOOTSTRAP" != none ] || exit 0
@@ -169,13 +243,13 @@ services:
             ;;
         esac
     depends_on:
-      [controller-0, controller-1, controller-2, shardkv1-0, shardkv1-1, shardkv1-2, shardkv2-0, shardkv2-1, shardkv2-2,
-       coordinator-0, coordinator-1, coordinator-2]
+      secure-admin: {condition: service_completed_successfully}
 
   ctl: {<<: *client, container_name: ctl}
 
   kv: {<<: *client, container_name: kv}
 
+  # Each request has its own credentials, so the gateway has neither a login nor the cluster key.
   gateway:
     <<: *daemon
     profiles: [http]
@@ -185,17 +259,26 @@ services:
       RAFTKV_CONTROLLERS: *controllers
       RAFTKV_HTTP_LISTEN: 0.0.0.0:7080
       RAFTKV_HTTP_ALLOW_HOST: gateway
+      RAFTKV_HTTPS_CERT: /gateway/tls.pem
+      RAFTKV_HTTPS_KEY: /gateway/tls.key
+      RAFTKV_TLS_CA: /gateway/ca.pem
       RAFTKV_LOG_FORMAT: *log-format
-      no_proxy: 127.0.0.1  # for the health check, in case Docker sets http_proxy
+      SSL_CERT_FILE: /gateway/ca.pem  # for the health check
+      no_proxy: 127.0.0.1  # for the health check, in case Docker sets https_proxy
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7080/livez', timeout=5)"]
+      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('https://127.0.0.1:7080/livez', timeout=5)"]
     tmpfs: /data
+    volumes: ["secure-gateway:/gateway:ro"]
     ports: ["127.0.0.1:${RAFTKV_HTTP_PORT:-7080}:7080"]
     networks: [default, http]
     depends_on:
       bootstrap: {condition: service_completed_successfully}
 
 volumes:
+  secure-ca:
+  secure-daemon:
+  secure-gateway:
+  secure-client:
   controller-0:
   controller-1:
   controller-2:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -18,9 +17,8 @@ VARIABLE = "RAFTKV_DOCKER"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The clusters with TLS take the place of the one that all others share, so their tests come last."""
-    last = [Path(__file__).parent / name for name in ("test_secure.py", "test_tls.py")]
-    items.sort(key=lambda item: item.path in last)
+    """Tests that start their own clusters remove the one that all others share, so they come last."""
+    items.sort(key=lambda item: "nothing" in getattr(item, "fixturenames", ()))
 
 
 @pytest.fixture(scope="session")
@@ -51,3 +49,9 @@ def cluster(started: None) -> Iterator[None]:
     stack.wait_healthy()
     yield
     stack.mend()
+
+
+@pytest.fixture
+def nothing(engine: None) -> None:
+    """Remove what other tests have started, for a test that starts its own cluster."""
+    stack.remove()

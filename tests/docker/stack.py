@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from raftkv.machines.slots import shard_of
 from tests.waiting import HANG_S
@@ -64,12 +66,12 @@ def why_no_engine() -> str:
 
 
 def run(
-    *command: str, stdin: str = "", timeout_s: float = TIMEOUT_S, **environment: str
+    *command: str, stdin: str = "", cwd: Path = ROOT, timeout_s: float = TIMEOUT_S, **environment: str
 ) -> subprocess.CompletedProcess[str]:
     """Run a command in the root, as a user would there."""
     return subprocess.run(
         command,
-        cwd=ROOT,
+        cwd=cwd,
         input=stdin,
         capture_output=True,
         text=True,
@@ -79,19 +81,25 @@ def run(
     )
 
 
-def out(*command: str, timeout_s: float = TIMEOUT_S, **environment: str) -> str:
+def out(*command: str, cwd: Path = ROOT, timeout_s: float = TIMEOUT_S, **environment: str) -> str:
     """The same, for a command that must succeed: what it printed."""
-    done = run(*command, timeout_s=timeout_s, **environment)
+    done = run(*command, cwd=cwd, timeout_s=timeout_s, **environment)
     assert done.returncode == 0, f"{command}: {done.stdout[-2000:]}{done.stderr[-4000:]}"
     return done.stdout
 
 
-def compose(*arguments: str, timeout_s: float = 2 * TIMEOUT_S, **environment: str) -> str:
-    return out(*COMPOSE, *arguments, timeout_s=timeout_s, **environment)
+def compose(*arguments: str, cwd: Path = ROOT, timeout_s: float = 2 * TIMEOUT_S, **environment: str) -> str:
+    return out(*COMPOSE, *arguments, cwd=cwd, timeout_s=timeout_s, **environment)
 
 
 def base_image() -> str:
     return (ROOT / "Dockerfile").read_text(encoding="utf-8").split("ARG BASE_IMAGE=")[1].split()[0]
+
+
+def services(*names: str) -> dict[str, Any]:
+    """Return the services that these files in compose/ define."""
+    files = [yaml.safe_load((ROOT / "compose" / name).read_text(encoding="utf-8")) for name in names]
+    return {name: service for file in files for name, service in file["services"].items()}
 
 
 # ---- whose containers there are
@@ -129,7 +137,7 @@ def fail_on_containers_of_others() -> None:
 def remove() -> None:
     """Containers, volumes and networks of the test, whichever of the compose files they are of."""
     CTL.end()
-    compose(*WITH_THIRD_GROUP, "down", "-v", "--remove-orphans")
+    compose(*WITH_THIRD_GROUP, "--profile", "http", "down", "-v", "--remove-orphans")
 
 
 def remove_image() -> None:
@@ -166,21 +174,36 @@ def ctl(*words: str) -> str:
     return out("docker", "exec", *PATIENT, "ctl", "raftkv-ctl", *words)
 
 
+def assert_login_is_required(key: str) -> None:
+    """Check that another container on the network can't read `key`, in plain text or with only the CA certificate."""
+    client = ("docker", "run", "--rm", "--label", LABEL, "--network", NETWORK, *PATIENT)
+    get = (NAME, "kv", "--controllers", "controller-0:8000,controller-1:8000,controller-2:8000", "get", key)
+    trusting = ("-v", f"{NAME}_secure-client:/client:ro", "-e", "RAFTKV_TLS_CA=/client/ca.pem")
+    for options, reason in (((), "requires TLS"), (trusting, "requires a user and a secret")):
+        refused = run(*client, *options, *get)
+        assert (refused.returncode, refused.stdout) == (1, ""), refused.stderr
+        assert reason in refused.stderr
+
+
 @contextmanager
-def gateway(*files: str) -> Iterator[Callable[..., str]]:
+def gateway() -> Iterator[Callable[..., str]]:
     """Add the HTTP gateway to the running cluster. Yield a function that curls a path, and returns "BODY STATUS"."""
+    folder = tempfile.TemporaryDirectory()
     try:
-        compose(*files, "--profile", "http", "up", "-d", "--no-deps", "gateway")
+        out("docker", "cp", "kv:/client/ca.pem", folder.name)
+        compose("--profile", "http", "up", "-d", "--no-deps", "gateway")
         (address,) = out("docker", "port", "gateway", "7080").split()
         assert address.startswith("127.0.0.1:")
 
         def curl(path: str, *options: str) -> str:
-            return out("curl", "-sS", "--noproxy", "*", "-w", " %{http_code}", *options, f"http://{address}{path}")
+            options += ("--cacert", f"{folder.name}/ca.pem", "--noproxy", "*", "-w", " %{http_code}")
+            return out("curl", "-sS", *options, f"https://{address}{path}")
 
         curl("/livez", "--retry", "60", "--retry-delay", "1", "--retry-all-errors")
         yield curl
     finally:
         run("docker", "rm", "--force", "gateway")
+        folder.cleanup()
 
 
 class Shell:

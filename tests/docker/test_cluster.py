@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import shutil
 import subprocess
@@ -20,6 +21,7 @@ from tests.manual import read
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(2_000), pytest.mark.usefixtures("cluster")]
 
 OVER_BASE_BYTES_MAX = 200_000_000
+ALONE = ("controller", "--id", "0", "--peers", "0=127.0.0.1:8000")
 
 
 def image_bytes(image: str) -> int:
@@ -62,7 +64,7 @@ def test_a_daemon_without_its_group_is_unhealthy() -> None:
     nobody = stack.run("docker", "exec", "-e", "RAFTKV_LISTEN=127.0.0.1:9", "kv", "raftkv", "health")
     assert (nobody.returncode, nobody.stdout, nobody.stderr.count("\n")) == (3, "", 1)
     alone = (
-        "raftkv controller --id 0 --peers 0=a:1,1=b:1 & "
+        "raftkv controller --insecure --id 0 --peers 0=a:1,1=b:1 & "
         "until raftkv health 2>/tmp/said; status=$?; [ $status != 3 ]; do :; done; cat /tmp/said >&2; exit $status"
     )
     options = ("--rm", "--label", stack.LABEL, "--network", "none", "--entrypoint", "sh")
@@ -96,21 +98,40 @@ def test_nothing_outside_reaches_it() -> None:
         assert stack.out("docker", "port", name) == ""
 
 
-def test_the_gateway_serves_the_host_and_other_containers() -> None:
+def test_an_anonymous_client_on_the_network_reads_nothing() -> None:
+    assert stack.kv("get", "first") == "put\n"
+    stack.assert_login_is_required("first")
+
+
+def test_only_the_owner_can_read_the_secrets() -> None:
+    for container, path in (("kv", "/client/admin.secret"), ("controller-0", "/etc/raftkv/secure/cluster.key")):
+        assert stack.out("docker", "exec", container, "stat", "-c", "%U %a", path) == "raftkv 600\n"
+
+
+def test_the_gateway_serves_users_on_the_host_and_in_other_containers() -> None:
+    login = "admin:" + stack.out("docker", "exec", "kv", "cat", "/client/admin.secret").strip()
     with stack.gateway() as curl:
-        assert curl("/v1/kv/curled", "-X", "PUT", "-d", "hello").endswith(" 200")
-        program = "import urllib.request as r; print(r.urlopen('http://gateway:7080/v1/kv/curled').read())"
-        assert stack.out("docker", "exec", "-e", "no_proxy=*", "kv", "python", "-c", program) == "b'hello'\n"
+        assert curl("/v1/kv/curled", "--user", login, "-X", "PUT", "-d", "hello").endswith(" 200")
+        assert curl("/v1/kv/curled").endswith(" 401")
+        headers = {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"}
+        request = f"r.Request('https://gateway:7080/v1/kv/curled', headers={headers})"
+        program = f"import urllib.request as r; print(r.urlopen({request}).read())"
+        settings = ("-e", "no_proxy=*", "-e", "SSL_CERT_FILE=/client/ca.pem")
+        assert stack.out("docker", "exec", *settings, "kv", "python", "-c", program) == "b'hello'\n"
         check = stack.out("docker", "inspect", "--format", "{{json .Config.Healthcheck.Test}}", "gateway")
         stack.out("docker", "exec", "gateway", *json.loads(check)[1:])
+
+
+def test_the_image_refuses_to_create_an_open_cluster() -> None:
+    refused = stack.run("docker", "run", "--rm", "--label", stack.LABEL, "--network", "none", stack.NAME, *ALONE)
+    assert refused.returncode == 78
+    assert "--insecure" in refused.stderr
 
 
 def test_any_user_can_use_the_volume_of_the_image() -> None:
     name = f"{stack.NAME}-as-somebody"
     options = ("--name", name, "--label", stack.LABEL, "--network", "none", "--user", "1000")
-    stack.out(
-        "docker", "run", "--detach", *options, stack.NAME, "controller", "--id", "0", "--peers", "0=127.0.0.1:8000"
-    )
+    stack.out("docker", "run", "--detach", *options, "-e", "RAFTKV_INSECURE=1", stack.NAME, *ALONE)
     try:
         deadline_s = time.monotonic() + stack.TIMEOUT_S
         while (health := stack.run("docker", "exec", name, "raftkv", "health")).returncode:
@@ -131,7 +152,7 @@ def test_a_daemon_stops_though_its_lookups_of_names_never_return() -> None:
     name = f"{stack.NAME}-alone"
     options = ("--name", name, "--label", stack.LABEL, "--network", stack.NETWORK, "--entrypoint", "sh")
     peers = ",".join(["0=127.0.0.1:8000", *(f"{peer}=gone-{peer}:8000" for peer in range(1, 5))])
-    script = f"mkfifo /tmp/fifo; HOSTALIASES=/tmp/fifo exec raftkv controller --id 0 --peers {peers}"
+    script = f"mkfifo /tmp/fifo; HOSTALIASES=/tmp/fifo exec raftkv controller --insecure --id 0 --peers {peers}"
     stack.out("docker", "run", "--detach", *options, stack.NAME, "-c", script)
     try:
         deadline_s = time.monotonic() + stack.TIMEOUT_S
@@ -183,12 +204,22 @@ def test_a_third_group_joins_under_load(tmp_path: Path) -> None:
 def test_down_and_up_keep_the_data() -> None:
     stack.kv("put", "kept", "over down and up")
     config = stack.ctl("query")
+    secret = stack.out("docker", "exec", "kv", "cat", "/client/admin.secret")
     stack.compose("stop")
     for name in stack.DAEMONS:
         assert stack.out("docker", "inspect", "--format", "{{.State.ExitCode}}", name) == "0\n", name
     stack.compose("down")
     assert "kv" not in stack.ours()
     stack.compose("up", "-d")
+    assert stack.out("docker", "exec", "kv", "cat", "/client/admin.secret") == secret
     assert stack.kv("get", "kept") == "over down and up\n"
     assert stack.ctl("query") == config, "a cluster that isn't new isn't joined again"
     stack.wait_healthy()
+
+
+@pytest.mark.release
+def test_up_logs_the_clients_in_again_after_their_secret_was_replaced() -> None:
+    stack.ctl("secret", "admin")
+    assert stack.run("docker", "exec", *stack.PATIENT, "kv", "raftkv-kv", "get", "first").returncode == 1
+    stack.compose("up", "-d")
+    assert stack.kv("get", "first") == "put\n"

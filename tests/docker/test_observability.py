@@ -131,7 +131,7 @@ def test_compose_takes_the_files_together(more: list[str]) -> None:
     assert done.stdout.count("RAFTKV_METRICS_LISTEN: 0.0.0.0:9000") == 12 + 3 * len(more)
     assert "prom/prometheus:v" in done.stdout and "grafana/grafana:" in done.stdout
     for source in re.findall(r"(\S+/compose/\S+):/etc", done.stdout):
-        assert (ROOT / "compose" / source.split("/compose/")[1]).is_file()
+        assert (ROOT / "compose" / source.rsplit("/compose/", 1)[1]).is_file()
 
 
 @pytest.mark.long

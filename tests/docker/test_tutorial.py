@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.docker import stack
-from tests.manual import agrees, blocks, steps
+from tests.manual import agrees, blocks, script_with, steps
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(600)]
 
 BYSTANDER = f"{stack.NAME}-bystander"
-
-
-@pytest.fixture
-def nothing(engine: None) -> None:
-    """What other tests have started is gone: the tutorial starts its own."""
-    stack.remove()
 
 
 @pytest.mark.release
@@ -63,3 +58,16 @@ def test_the_tutorial(bystander: str) -> None:
             assert agrees(shown, done.stdout), f"{command}: {done.stdout!r} instead of {shown!r}"
     assert stack.ours() == []
     assert stack.ours(bystander) == [BYSTANDER]
+
+
+@pytest.mark.release
+def test_the_documented_curl_stores_a_value(nothing: None, tmp_path: Path) -> None:
+    script = script_with("curl", "docs/operating/containers.md", "The HTTP gateway")
+    script = script.replace("docker-compose", " ".join(stack.COMPOSE))
+    script = script.replace("127.0.0.1:7080", "$(docker port gateway 7080)")
+    settings = {"COMPOSE_FILE": str(stack.ROOT / "compose/compose.yaml"), "no_proxy": "*"}
+    try:
+        stack.out("sh", "-euc", script, cwd=tmp_path, timeout_s=stack.BUILD_TIMEOUT_S, **settings)
+        assert stack.kv("get", "greeting") == "hello\n"
+    finally:
+        stack.remove()
