@@ -22,6 +22,7 @@ from raftkv.protocol.parts import emptied_prefixes
 from raftkv.protocol.requests.cluster import Forwards, GetStatus
 from raftkv.protocol.requests.coordinators import CoordinateCommit
 from raftkv.protocol.requests.gateway import GatewayRequest
+from raftkv.protocol.requests.nodes import InitRequest
 from raftkv.protocol.requests.reads import Get, Queue
 from raftkv.protocol.users import ADMIN, ANYONE, MONITOR, READ, WRITE, Mode, Permissions
 
@@ -36,7 +37,7 @@ _KEY_WRITES: Final = frozenset([kind for kind in GROUP_COMMANDS.kinds.values() i
 
 def check_kind(logins: Logins, login: Login, kind: type[Operation], is_relayed: bool) -> bool:
     """Raise the refusal of a request that lacks its cluster-wide permission. Return whether to `check_fields` too."""
-    if kind.needs_key:
+    if kind.needs_key and (issubclass(kind, InitRequest) or not logins.admits_keyless_nodes):
         logins.require_key(login, kind.display_name())
     if not login.is_checked:
         return False

@@ -136,6 +136,11 @@ class Logins:
         return self._store.identity.requires_key or self.table.mode == Mode.ON
 
     @property
+    def admits_keyless_nodes(self) -> bool:
+        """Whether the cluster is in the first stage of being secured, in which its nodes get the key one at a time."""
+        return self._options.tls_mode == "accept" and not self.is_on
+
+    @property
     def is_ready(self) -> bool:
         """Whether users are served."""
         return not self.is_on or (self.current.is_set() and self.key is not None)

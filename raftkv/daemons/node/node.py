@@ -77,15 +77,19 @@ POLL_S: Final = 0.05
 
 
 class _ProvenKey(ClusterKey):
-    """Orders start and delete replicas, so their sender must prove the key whatever the authentication mode is."""
+    """Orders start and delete replicas, so their sender must prove the key whatever the authentication mode is.
 
-    def __init__(self, key: ClusterKey, entropy: Callable[[int], bytes]) -> None:
+    The exception is `--tls-mode accept`: the controllers' leader may not have restarted with the key yet.
+    """
+
+    def __init__(self, key: ClusterKey, entropy: Callable[[int], bytes], tls_mode: str) -> None:
         super().__init__(key.keys, key.reloader)
         self._entropy = entropy
+        self._tls_mode = tls_mode
 
     @property
     def demands_proof(self) -> bool:
-        return True
+        return self._tls_mode != "accept"
 
     def to_wire(self) -> list[object]:
         return [BY_KEY, self._entropy(NONCE_BYTES), -1]
@@ -126,7 +130,7 @@ class NodeDaemon:
         self._boot = disk.entropy(8)
         self._tasks = Tasks(self._task_crashed)
         key = options.shared.cluster_key
-        self._key = None if key is None else _ProvenKey(key, disk.entropy)
+        self._key = None if key is None else _ProvenKey(key, disk.entropy, options.shared.tls_mode)
         self._calls = GroupCalls(self._hello, CONTROLLER, ssl=options.shared.client_ssl)
         self._front = Front(options, self._tasks, disk.entropy, self._serve_init, strangers)
         self._redis: RedisPort | None = None
