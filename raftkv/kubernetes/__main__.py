@@ -19,7 +19,7 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes import labeler, pod
 from raftkv.kubernetes.api import Kubernetes
 from raftkv.kubernetes.nodes import Nodes
-from raftkv.kubernetes.release import UPGRADE_FIRST, Release, Values
+from raftkv.kubernetes.release import UPGRADE_FIRST, Generated, Release, Values
 from raftkv.protocol.durations import parse_duration
 from raftkv.protocol.levels import FLOOR
 
@@ -55,12 +55,14 @@ def programs() -> None:
 @click.option("--permanent", type=json.loads, metavar="JSON")
 @click.option("--selector")
 @click.option("--secret", "secrets", type=(Path, str), multiple=True, metavar="FILE SOURCE")
-def hook(event: str, domain: str, secrets: tuple[tuple[Path, str], ...], **values: Any) -> None:
+@click.option("--generated", envvar="GENERATED_SECRETS", type=json.loads, default="[]", metavar="JSON")
+@click.option("--stage", type=click.Choice(["accept", "require"]))
+def hook(event: str, domain: str, secrets: tuple[tuple[Path, str], ...], generated: Any, **values: Any) -> None:
     """Bring the cluster to these values."""
     if values["permanent"] is None or values["selector"] is None:
         raise LocalFailure(f"the chart is older than {FLOOR.release}; {UPGRADE_FIRST}")
     release = Release(Values(**values), Kubernetes(), Nodes(domain))
-    release.wait_for_files(dict(secrets))
+    release.wait_for_files(dict(secrets), [Generated(*each) for each in generated])
     HOOKS[event](release)
 
 

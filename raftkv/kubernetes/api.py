@@ -22,7 +22,6 @@ TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 2.0
 ATTEMPTS: Final = 60
 SERVING_LABEL: Final = "raftkv/serving"
-ARGO_OPTIONS: Final = "argocd.argoproj.io/sync-options"
 
 
 class StatefulSet(NamedTuple):
@@ -55,6 +54,7 @@ class Pod(NamedTuple):
     age_s: float = math.inf
     is_labelled: bool = False
     chart_release: str = ""
+    has_tls: bool = False
 
 
 class Claim(NamedTuple):
@@ -112,9 +112,7 @@ class Kubernetes:
         found = self._list("persistentvolumeclaims", selector)
         return [_parse_claim(each) for each in found if "deletionTimestamp" not in each["metadata"]]
 
-    def protect_claim(self, name: str) -> None:
-        """Argo CD may take a claim for its own, because of the labels, and would then prune or delete it."""
-        annotations = {ARGO_OPTIONS: "Prune=false,Delete=false"}
+    def annotate_claim(self, name: str, annotations: Mapping[str, str]) -> None:
         self._request("PATCH", self._path("persistentvolumeclaims", name), {"metadata": {"annotations": annotations}})
 
     def delete_claim(self, name: str, uid: str) -> None:
@@ -128,7 +126,8 @@ class Kubernetes:
         found = self._request("GET", self._path("configmaps", name))
         return {} if found is None else dict(found.get("data", {}))
 
-    def add_to_config_map(self, name: str, data: Mapping[str, str]) -> None:
+    def add_to_config_map(self, name: str, data: Mapping[str, str | None]) -> None:
+        """None removes a key."""
         self._request("PATCH", self._path("configmaps", name), {"data": data})
 
     def machine_labels(self, name: str) -> dict[str, str]:
@@ -202,4 +201,5 @@ def parse_pod(found: Any) -> Pod:
         time.time() - datetime.fromisoformat(started).timestamp() if started else math.inf,
         metadata["labels"].get(SERVING_LABEL) == "true",
         metadata["labels"].get("app.kubernetes.io/version", ""),
+        any(each["name"] == "secure" for each in found.get("spec", {}).get("volumes", ())),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -84,7 +85,10 @@ def check_dns_caches(pods: Iterable[Pod], dns_cache_s: float) -> None:
 
 def _run_ctl(*arguments: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "raftkv", "ctl", "--output", "json", *map(str, arguments)]
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    settings = dict(os.environ)
+    if settings.get("RAFTKV_TLS_MODE") == "accept":  # dial as the nodes do, because some may have no TLS yet
+        settings = {name: value for name, value in settings.items() if not name.startswith("RAFTKV_TLS_")}
+    return subprocess.run(command, env=settings, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
 class _Reply(NamedTuple):

@@ -10,7 +10,7 @@ import logging
 import math
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes import labeler
-from raftkv.kubernetes.api import ARGO_OPTIONS, Kubernetes, Pod, StatefulSet
+from raftkv.kubernetes.api import Kubernetes, Pod, StatefulSet
 from raftkv.kubernetes.nodes import Nodes, NotYet, Waits, check_dns_caches
 from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
@@ -36,6 +36,14 @@ UPGRADE_FIRST: Final = (
     f"upgrade to the chart and image of {FLOOR.release}, and run its `raftkv-ctl upgrade` first; "
     "see `raftkv manual upgrades`"
 )
+PROTECTED: Final = {"argocd.argoproj.io/sync-options": "Prune=false,Delete=false"}
+"""Argo CD may take a claim for its own, because of the labels, and would then prune or delete it."""
+TLS_ENABLED: Final = "raftkv/tls.enabled"
+"""On the claim template, whether the release was installed with TLS. On a claim, whether it requires TLS now."""
+DIAL: Final = {"RAFTKV_TLS_MODE": "dial", "RAFTKV_INSECURE": "1"}
+"""In the stage `require`, a starting node takes these from the release's ConfigMap, if that has them."""
+ADMIN: Final = "chart-admin"
+"""`auth on` needs a user who is an admin. This one's secret is discarded."""
 
 T = TypeVar("T")
 
@@ -43,7 +51,8 @@ T = TypeVar("T")
 class Values(NamedTuple):
     """What the release asks for. `name` is that of its StatefulSet.
 
-    `permanent` has the annotations that the claims must have, and `selector` selects those claims.
+    `permanent` has the annotations that the claims must have, and `selector` selects those claims. `stage` is the
+    value tls.stage.
     """
 
     name: str
@@ -55,6 +64,15 @@ class Values(NamedTuple):
     dns_cache_s: float
     permanent: Mapping[str, str]
     selector: str
+    stage: str | None = None
+
+
+class Generated(NamedTuple):
+    """A file of a Secret that Helm creates before it runs a hook, unless the chart's `value` names another."""
+
+    path: str
+    secret: str
+    value: str
 
 
 class Release:
@@ -71,8 +89,14 @@ class Release:
         self._decommissioned_s: dict[str, float] = {}
         """When each pod, by its UID, first said that it is decommissioned."""
 
-    def wait_for_files(self, secrets: Mapping[Path, str]) -> None:
+    def wait_for_files(self, secrets: Mapping[Path, str], generated: Iterable[Generated] = ()) -> None:
         """The Job's Secrets are optional, so that its log can say what is missing. `secrets` has each file's source."""
+        if absent := [each for each in generated if not Path(each.path).exists()]:
+            self._check_tls(self._api.stateful_set(self._values.name))  # an open release may not want the Secrets
+            fixes = (f"the Secret {each.secret} is missing: create it, or set {each.value}" for each in absent)
+            raise LocalFailure(
+                f"{'; '.join(fixes)}. A rendered chart can't create keys; see Argo CD in `raftkv manual kubernetes`"
+            )
         while missing := [source for path, source in secrets.items() if not path.exists()]:
             self._waits.note(NotYet(f"missing {', '.join(missing)}; see Certificates in `raftkv manual kubernetes`"))
             time.sleep(POLL_S)
@@ -84,7 +108,7 @@ class Release:
             self._until(self._all_started)
             shape = "--replicas", values.replicas, "--shards", values.shards
             self._ctl("init", "--if-needed", *shape, "--timeout", 60)
-            self._api.add_to_config_map(f"{values.name}-state", {"initialized": "true"})
+            self._record({"initialized": "true"})
         self.post_upgrade()
 
     def pre_upgrade(self, *, is_rollback: bool = False) -> None:
@@ -103,6 +127,7 @@ class Release:
             )
         self._replace_jobs("pre-rollback" if is_rollback else "pre-upgrade")
         self._check_permanent(stateful_set)
+        self._check_tls(stateful_set)
         if stateful_set is None and not any(pod.uid for pod in pods):
             self._check_claims_fit()
             return
@@ -123,11 +148,17 @@ class Release:
             self._resize_nodes()
             for ordinal in range(values.nodes, stateful_set.replicas):
                 self._release_volume(f"{values.name}-{ordinal}")
+        if values.stage == "require" and not self._is_secured():
+            self._begin_dial()
 
     def post_upgrade(self) -> None:
         values = self._values
-        self._protect_claims()
+        self._annotate_claims(PROTECTED)
         self._until(self._update_pods)
+        if values.stage == "accept":
+            self._begin_trial()
+        elif values.stage == "require":
+            self._require_tls()
         self._resize_nodes()
         present = self._until(self._overview)["replicas"]
         if values.replicas > present:
@@ -137,14 +168,46 @@ class Release:
             log.warning("the groups keep their %d replicas, because that number can't be lowered", present)
         self._ctl("scale", values.groups)
         self._until(self._settle)
-        self._protect_claims()
+        self._annotate_claims(PROTECTED)
         log.info("all %d nodes are up to date and ready", values.nodes)
+
+    # ---- securing an open release, in the stages of docs/operating/security.md
+
+    def _begin_trial(self) -> None:
+        """This also undoes `_begin_dial`, but never an operator's own `auth on`."""
+        if DIAL.keys() <= self._state().keys() or self._until(partial(self._nodes.ctl, "auth"))["mode"] == "off":
+            self._ctl("auth", "trial")
+            self._record(dict.fromkeys(DIAL))
+
+    def _begin_dial(self) -> None:
+        """Authentication comes before any pod changes, because the new gateways serve no cluster without it."""
+        self._record(DIAL)
+        self._ctl("secret", ADMIN)
+        self._ctl("allow", ADMIN, "admin")
+        self._ctl("auth", "on")
+
+    def _require_tls(self) -> None:
+        """All nodes dial with TLS by now. From here on, the claims keep the release from being opened again."""
+        self._annotate_claims({TLS_ENABLED: "true"})
+        if DIAL.keys() <= self._state().keys():
+            log.info("restarting the nodes again, so that they refuse connections without TLS")
+            self._record({**dict.fromkeys(DIAL), "outdated": " ".join(pod.uid for pod in self._pods())})
+            self._until(self._update_pods)
+
+    def _is_secured(self) -> bool:
+        return any(claim.recorded.get(TLS_ENABLED) == "true" for claim in self._api.claims(self._values.selector))
+
+    def _state(self) -> Mapping[str, str]:
+        return self._api.config_map(f"{self._values.name}-state")
+
+    def _record(self, state: Mapping[str, str | None]) -> None:
+        self._api.add_to_config_map(f"{self._values.name}-state", state)
 
     # ---- checks that a rendered chart can't make
 
     def _is_new(self) -> bool:
         """After the loss of all volumes, only an install may create an empty cluster."""
-        return "initialized" not in self._api.config_map(f"{self._values.name}-state")
+        return "initialized" not in self._state()
 
     def _check_cluster_version(self) -> None:
         """Below the floor, an updated pod would never become ready."""
@@ -157,12 +220,41 @@ class Release:
     def _check_permanent(self, stateful_set: StatefulSet | None) -> None:
         for existing in filter(None, (stateful_set, *self._api.claims(self._values.selector))):
             for key, value in self._values.permanent.items():
-                if (was := existing.recorded.get(key, value)) != value:
+                if key != TLS_ENABLED and (was := existing.recorded.get(key, value)) != value:
                     raise LocalFailure(
                         f'{key.removeprefix("raftkv/")} can\'t change from "{was}" to "{value}", because it is '
                         "permanent for the data in this release's volumes. Keep the old value, or restore a backup "
                         "into a new release"
                     )
+
+    def _check_tls(self, stateful_set: StatefulSet | None) -> None:
+        """The chart's `raftkv.checkTls` has the same rules."""
+        values = self._values
+        recorded = {
+            each.recorded.get(TLS_ENABLED) for each in (stateful_set, *self._api.claims(values.selector)) if each
+        }
+        wanted = values.permanent[TLS_ENABLED]
+        is_open = wanted == "false" and values.stage != "require"
+        if "true" in recorded and is_open:
+            raise LocalFailure(
+                "this release requires TLS and authentication, which is permanent, so tls.enabled can't be false, "
+                "and tls.stage can't be accept"
+            )
+        if "true" in recorded and stateful_set is not None and stateful_set.recorded[TLS_ENABLED] != wanted:
+            was_open = "secured in place, so keep tls.stage=require"
+            was_secure = "installed with TLS, so omit tls.stage"
+            raise LocalFailure(f"this release was {was_secure if values.stage else was_open}")
+        if recorded == {"false"} and not is_open:
+            if {pod.has_tls for pod in self._pods() if pod.uid} != {True}:
+                raise LocalFailure(
+                    "this release runs without TLS and authentication. To secure it without downtime, set "
+                    "tls.enabled=true and tls.stage=accept. To keep it open to anyone who can connect, set "
+                    "tls.enabled=false. See Secure an open release in `raftkv manual kubernetes`"
+                )
+            if not values.stage:
+                raise LocalFailure(
+                    "this release is being secured; keep tls.stage=accept, or finish with tls.stage=require"
+                )
 
     def _check_claims_fit(self) -> None:
         claim = f"data-{self._values.name}-{self._values.nodes}"
@@ -238,7 +330,9 @@ class Release:
         revision, pods = self._stateful_set().revision, self._pods()
         if not revision:
             raise NotYet("Kubernetes has not observed the new StatefulSet yet")
-        outdated = [pod for pod in pods if pod.uid and pod.revision != revision and not pod.is_stopping]
+        marked = self._state().get("outdated", "").split()
+        running = [pod for pod in pods if pod.uid and not pod.is_stopping]
+        outdated = [pod for pod in running if pod.revision != revision or pod.uid in marked]
         unready = [pod for pod in pods if not pod.is_ready]
         if unready:
             self._recover(unready, [pod for pod in unready if pod in outdated])
@@ -280,11 +374,14 @@ class Release:
 
     # ---- volumes
 
-    def _protect_claims(self) -> None:
+    def _annotate_claims(self, annotations: Mapping[str, str]) -> None:
         """The claim template can't change, so the chart can't do this."""
         for claim in self._api.claims(self._values.selector):
-            if claim.name.startswith(f"data-{self._values.name}-") and ARGO_OPTIONS not in claim.recorded:
-                self._api.protect_claim(claim.name)
+            if (
+                claim.name.startswith(f"data-{self._values.name}-")
+                and not annotations.items() <= claim.recorded.items()
+            ):
+                self._api.annotate_claim(claim.name, annotations)
 
     def _release_volume(self, name: str) -> None:
         """Delete the claim of a decommissioned pod, if it is running and can vouch that it holds no data."""

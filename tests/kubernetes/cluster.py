@@ -34,7 +34,6 @@ SMALL = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 INSTALL, UPGRADE = script_with("helm install", PAGE, ""), script_with("helm upgrade", PAGE, "")
 THREE = {f"raftkv-{ordinal}" for ordinal in range(3)}
 DRILL = [pytest.mark.release, pytest.mark.docker, pytest.mark.timeout(3 * HANG_S)]
-"""The first release with a chart."""
 
 
 class Kubernetes(NamedTuple):
@@ -92,6 +91,32 @@ class Cluster:
     def use_image(self, image):
         repository, _, tag = image.rpartition(":")
         self.values["image"] = {"repository": repository, "tag": tag}
+
+    def install_old_chart(self):
+        """Install the previous release's chart and image, with `values`."""
+        if self.old_image is None:
+            pytest.skip("set RAFTKV_TEST_OLD_IMAGE")
+        (self.folder / "old").mkdir()
+        chart = archive(OLD, "deploy/helm")
+        subprocess.run(["tar", "-x", "--strip-components=2", "-C", self.folder / "old"], input=chart, check=True)
+        self.use_image(self.old_image)
+        self.run(INSTALL.splitlines()[0].replace("deploy/helm/raftkv", "old/raftkv"))
+        self.use_image(self.image)
+
+    def refusal(self, options=""):
+        """Return the error of an upgrade that Helm must refuse before it changes anything."""
+        history = "helm history raftkv -n raftkv -o json"
+        before = self.run(history)
+        status, output = self.attempt(f"{UPGRADE.strip()} {options}")
+        assert status != 0
+        assert self.run(history) == before
+        return output
+
+    def wait_for_gateways(self):
+        """Wait until no outdated gateway is left."""
+        self.kubectl("rollout status deployment/raftkv-http")
+        wanted = self.values["http"].get("replicas", 2)
+        self.wait_until(lambda: len(self.get("pods", "app.kubernetes.io/component=http")) == wanted)
 
     def kubectl(self, arguments, stdin=b""):
         return self.run(f"kubectl -n raftkv {arguments}", stdin)

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 host, key = sys.argv[1:]
-context = ssl.create_default_context(cafile=os.environ["RAFTKV_TLS_CA"])
-password = Path(os.environ["RAFTKV_PASSWORD_FILE"]).read_text().strip()
+is_secure = "RAFTKV_TLS_CA" in os.environ
+context = ssl.create_default_context(cafile=os.environ.get("RAFTKV_TLS_CA"))
 sent = acknowledged = connections = last = 0
 is_done = False
 
@@ -28,18 +28,21 @@ def ask(stream, *words):
     return reply[1:]
 
 
+def connect():
+    plain = socket.create_connection((host, 6379), 15)
+    return context.wrap_socket(plain, server_hostname=host) if is_secure else plain
+
+
 def has_ended(wait_s):
     return bool(select.select([sys.stdin], [], [], wait_s)[0])
 
 
 while not is_done:  # the last increment must succeed
     has_ended(0.1)
-    with (
-        suppress(OSError),
-        context.wrap_socket(socket.create_connection((host, 6379), 15), server_hostname=host) as tls,
-    ):
-        stream = tls.makefile("rwb")
-        ask(stream, "AUTH", os.environ["RAFTKV_USER"], password)
+    with suppress(OSError), connect() as connection:
+        stream = connection.makefile("rwb")
+        if is_secure:
+            ask(stream, "AUTH", os.environ["RAFTKV_USER"], Path(os.environ["RAFTKV_PASSWORD_FILE"]).read_text().strip())
         connections += 1
         while not is_done:
             is_last = has_ended(0.1)

@@ -20,7 +20,7 @@ from raftkv.cli.secure.directory import INSTALLED, daemon_settings
 from raftkv.kubernetes.__main__ import programs
 from raftkv.kubernetes.api import SERVING_LABEL
 from raftkv.kubernetes.nodes import METRICS_PORT, PORT
-from raftkv.kubernetes.release import JOBS
+from raftkv.kubernetes.release import DIAL, JOBS, TLS_ENABLED, Generated
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.limits import SHARDS_MAX
 from raftkv.protocol.node_records import NODES_MAX
@@ -33,7 +33,7 @@ from tests.manual import blocks, script_with
 pytestmark = pytest.mark.long
 
 EVERYTHING = (
-    "tls.enabled=true,tls.extraNames={redis.example.com},redis.enabled=true,zones.enabled=true,prometheus.enabled=true,"
+    "tls.extraNames={redis.example.com},redis.enabled=true,zones.enabled=true,prometheus.enabled=true,"
     "backup.url=s3://b/new,backup.existingSecret=s3,backup.caSecret=ca,backup.serviceAccountName=cloud,"
     "restore.url=s3://b/old,restore.args={--users},storage.className=ssd,priorityClassName=high,podLabels.team=a,"
     "podAnnotations.note=b,nodeSelector.pool=db,tolerations[0].operator=Exists,imagePullSecrets[0].name=registry,"
@@ -41,6 +41,7 @@ EVERYTHING = (
     "http.allowedHosts={kv.example.com},auditLog=true,backup.existingClaim=backups,allPods.labels.cost=c,"
     "allPods.annotations.mesh=off"
 )
+IMAGE = "--set=image.repository=registry.example.com/raftkv"
 POD = "raftkv-4.raftkv-nodes.raftkv.svc.cluster.local"
 VERSIONS = ("1.28", "1.37")
 """The oldest version of Kubernetes that the chart supports, and the latest that there are schemas of."""
@@ -55,9 +56,8 @@ def run_helm(*arguments, stdin=""):
 
 
 def template(values="", file="{}", release="raftkv"):
-    return run_helm(
-        "template", release, CHART, "-n", "raftkv", "-f", "-", *(["--set", values] if values else []), stdin=file
-    )
+    options = ["--set", values] if values else []
+    return run_helm("template", release, CHART, "-n", "raftkv", "-f", "-", IMAGE, *options, stdin=file)
 
 
 @cache
@@ -92,15 +92,23 @@ def node_container(*arguments):
     return container_of(of_kind("StatefulSet", *arguments)[0])
 
 
+def variables_of(container):
+    return {each["name"]: each.get("value") for each in container.get("env", ())}
+
+
 def secure_files(pod):
     """Return SECRET/KEY for each path."""
     sources = [source["secret"] for each in pod["volumes"] for source in each.get("projected", {}).get("sources", ())]
     return {item["path"]: f"{source['name']}/{item['key']}" for source in sources for item in source["items"]}
 
 
-@pytest.mark.parametrize("values", ["nodes=3", EVERYTHING], ids=["defaults", "everything"])
+@pytest.mark.parametrize(
+    "values",
+    ["nodes=3", EVERYTHING, "tls.stage=require,http.enabled=true,http.insecure=true"],
+    ids=["defaults", "everything", "secured"],
+)
 def test_lint_and_the_schemas_of_kubernetes_accept_the_chart(values):
-    done = run_helm("lint", "--strict", CHART, "--set", values)
+    done = run_helm("lint", "--strict", CHART, IMAGE, "--set", values)
     assert done.returncode == 0, done.stdout + done.stderr
     for each in rendered(values):
         kubernetes_validate.validate(each, VERSIONS[values == EVERYTHING], strict=True)
@@ -120,13 +128,13 @@ def test_versions_and_limits_match_the_source():
 def test_every_option_of_a_node_is_a_setting_or_belongs_to_the_chart():
     options = {each.opts[0].removeprefix("--").replace("-", "_") for each in node.params}
     own = "listen advertise join data_dir metrics_listen redis_listen replace_previous zone auth cluster_key"
-    own += " tls_cert tls_key tls_ca tls_mode audit_log"
+    own += " tls_cert tls_key tls_ca tls_mode audit_log insecure"
     assert options - set(SCHEMA["settings"]["properties"]) == {*own.split(), "accept_log_tail"}
     assert set(SCHEMA["settings"]["properties"]) <= options
 
 
 def test_settings_reach_the_node():
-    file = "{tls: {enabled: true}, settings: {snapshot_bytes: 5000000000, election_timeout: 1.5, reads: lease}}"
+    file = "{settings: {snapshot_bytes: 5000000000, election_timeout: 1.5, reads: lease}}"
     container = node_container("", file)
     variables = {each["name"]: each.get("value", "raftkv-0") for each in container["env"]}
     arguments = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], each) for each in container["args"][1:]]
@@ -158,7 +166,7 @@ def test_no_two_resources_share_a_name_as_kustomize_requires():
 
 @pytest.mark.parametrize(("options", "post"), [((), "post-install"), (("--is-upgrade",), "post-upgrade")])
 def test_hooks_may_replace_each_other(options, post):
-    jobs = [each for each in yaml.safe_load_all(run_helm("template", "raftkv", CHART, *options).stdout) if each]
+    jobs = [each for each in yaml.safe_load_all(run_helm("template", "raftkv", CHART, IMAGE, *options).stdout) if each]
     events = {
         job["metadata"]["name"]: (job["metadata"]["annotations"]["helm.sh/hook"], container_of(job)["command"][-1])
         for job in jobs
@@ -174,12 +182,13 @@ def test_hooks_may_replace_each_other(options, post):
 
 
 def test_argo_cd_runs_each_job_after_what_it_needs_and_never_replaces_the_keys():
-    waves = argo.waves(rendered(EVERYTHING))
+    waves = argo.waves(rendered(f"{EVERYTHING},http.httpsSecret="))
     wave_of = {(each["kind"], each["metadata"]["name"]): number for number, wave in enumerate(waves) for each in wave}
     accounts = [wave_of[kind, "raftkv-hook"] for kind in ("ServiceAccount", "Role", "RoleBinding")]
     assert max(accounts) < wave_of["Job", "raftkv-pre-upgrade"] < wave_of["StatefulSet", "raftkv"]
     assert wave_of["Job", "raftkv-hook"] == wave_of["StatefulSet", "raftkv"]  # no pod is ready before `init`
-    assert not wave_of.keys() & {("Secret", "raftkv-tls"), ("Job", "raftkv-pre-rollback"), ("Pod", "raftkv-test")}
+    assert "Secret" not in {kind for kind, _ in wave_of}
+    assert not wave_of.keys() & {("Job", "raftkv-pre-rollback"), ("Pod", "raftkv-test")}
 
 
 @pytest.mark.parametrize("value", ["groups=2", "nodes=4", "dnsCacheSeconds=5"])
@@ -192,18 +201,73 @@ def test_render_with_the_users_secrets_is_repeatable():
     assert len({template(f"{EVERYTHING},tls.existingSecret=mine").stdout for _ in range(2)}) == 1
 
 
-def test_optional_values_may_be_missing(tmp_path):
-    """`helm upgrade --reuse-values` keeps the defaults of the chart that was installed first."""
+@pytest.fixture
+def reusing(tmp_path):
+    """Render as `helm upgrade --reuse-values` does, which keeps the defaults of the chart that was installed first."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
     defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    defaults["tls"]["enabled"], defaults["image"]["repository"] = False, "raftkv"
     for name in ("auditLog", "http", "assignedUserIds", "allPods"):
         del defaults[name]
-    del defaults["tls"]["certificateSecret"], defaults["tls"]["caSecret"]
+    del defaults["tls"]["certificateSecret"], defaults["tls"]["caSecret"], defaults["tls"]["stage"]
     del defaults["redis"]["sessionAffinity"], defaults["backup"]["existingClaim"]
     (chart / "values.yaml").write_text(yaml.safe_dump(defaults))
+    return lambda *options: run_helm("template", "raftkv", chart, "-n", "raftkv", *options)
+
+
+def test_optional_values_may_be_missing(reusing):
     values = "tls.enabled=true,tls.existingSecret=mine,redis.enabled=true,backup.url=s3://b/kv"
-    done = run_helm("template", "raftkv", chart, "-n", "raftkv", "--set", values)
+    done = reusing(IMAGE, "--set", values)
     assert done.stdout == template(values).stdout, done.stderr
+
+
+def test_unsafe_defaults_of_the_old_chart_are_not_inherited(reusing):
+    error = reusing(IMAGE).stderr
+    assert all(each in error for each in ("--reset-then-reuse-values", "tls.stage=accept", "tls.enabled=false"))
+    assert "set image.repository" in reusing("--set=tls.enabled=true").stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "is_open"),
+    [("nodes=3", False), ("tls.stage=require", False), ("tls.stage=accept", True), ("tls.enabled=false", True)],
+)
+def test_only_an_open_release_has_the_switch_and_only_as_a_variable(values, is_open):
+    for pod in pods(f"http.enabled=true,backup.url=s3://b/new,restore.url=s3://b/old,{values}"):
+        is_client = pod["metadata"]["labels"]["app.kubernetes.io/component"] != "labeler"
+        for container in pod["spec"]["containers"]:
+            assert (variables_of(container).get("RAFTKV_INSECURE") == "1") == (is_open and is_client)
+            assert "--insecure" not in container.get("args", ())
+
+
+def test_securing_changes_no_immutable_field_and_takes_the_dial_stage_from_the_hook():
+    stages = ("tls.enabled=false", "tls.stage=accept", "tls.stage=require")
+    first, *later = (of_kind("StatefulSet", each)[0]["spec"]["volumeClaimTemplates"] for each in stages)
+    assert later == [first, first]
+    assert first[0]["metadata"]["annotations"][TLS_ENABLED] == "false"
+    assert variables_of(node_container("tls.stage=accept"))["RAFTKV_TLS_MODE"] == "accept"
+    sources = [each.get("valueFrom", {}).get("configMapKeyRef") for each in node_container("tls.stage=require")["env"]]
+    assert list(filter(None, sources)) == [{"name": "raftkv-state", "key": key, "optional": True} for key in DIAL]
+
+
+def test_other_accounts_can_read_no_key():
+    volumes = [each for pod in pods(EVERYTHING) for each in pod["spec"].get("volumes", ())]
+    sources = [each.get("projected") or each["secret"] for each in volumes if each.keys() & {"projected", "secret"}]
+    keys = [each for each in sources if "items" not in each or ".key" in json.dumps(each["items"])]
+    assert {each.get("defaultMode") for each in keys} == {0o440}
+
+
+def test_hook_of_a_rendered_chart_knows_which_secrets_will_never_appear():
+    def generated(values):
+        job = named("Job", "raftkv-pre-upgrade", values)
+        return [
+            Generated(*each)[1:] for each in json.loads(variables_of(container_of(job)).get("GENERATED_SECRETS", "[]"))
+        ]
+
+    assert generated("http.enabled=true") == [
+        ("raftkv-tls", "tls.existingSecret"),
+        ("raftkv-https", "http.httpsSecret"),
+    ]
+    assert generated(f"{EVERYTHING},tls.existingSecret=mine") == generated("tls.enabled=false") == []
 
 
 def test_every_pod_gets_the_common_labels_and_may_be_evicted_by_the_autoscaler():
@@ -237,12 +301,16 @@ def test_tls_files_have_the_same_paths_whichever_secrets_hold_them(values, sourc
     assert files == dict(zip(("ca.pem", "cluster.key", "tls.key", "tls.pem"), sources.split(), strict=True))
 
 
-@pytest.mark.parametrize(("repository", "warns"), [("raftkv", True), ("registry.example.com/raftkv", False)])
-def test_notes_warn_of_an_image_name_without_a_registry(tmp_path, repository, warns):
+@pytest.mark.parametrize(
+    ("values", "warning"),
+    [("nodes=3", None), ("tls.enabled=false", "tls.stage=accept"), ("tls.stage=accept", "tls.stage=require")],
+)
+def test_notes_of_an_open_release_name_the_next_step(tmp_path, values, warning):
     chart = shutil.copytree(CHART, tmp_path / "chart")  # only an install prints the notes, and Helm 3's needs a cluster
     (chart / "templates" / "notes.yaml").write_text('notes: {{ include "raftkv/templates/NOTES.txt" . | toJson }}')
-    done = run_helm("template", chart, "--show-only=templates/notes.yaml", f"--set=image.repository={repository}")
-    assert ("which is not ours" in yaml.safe_load(done.stdout)["notes"]) == warns
+    done = run_helm("template", chart, "--show-only=templates/notes.yaml", IMAGE, f"--set=http.enabled=true,{values}")
+    found = re.search(r"has full access.*(tls\.stage=\w+)", yaml.safe_load(done.stdout)["notes"])
+    assert (found and found[1]) == warning
 
 
 def test_backup_and_restore_mount_the_users_claim():
@@ -332,7 +400,10 @@ def test_memory_limit_caps_the_daemons(file, daemons):
         ("groups=2,settings.max_replicas=3", "raise settings.max_replicas to 4"),
         ("fullnameOverride=my.store", "must start with a letter"),
         (f"fullnameOverride={'a' * 45}", "at most 44"),
-        ("tls.existingSecret=mine", "set tls.enabled=true"),
+        ("image.repository=", "image.repository is required"),
+        ("tls.enabled=false,tls.stage=accept", "set tls.enabled=true"),
+        ("tls.stage=dial", "stage"),
+        ("tls.enabled=false,tls.existingSecret=mine", "set tls.enabled=true"),
         ("fullnameOverride=on", "is not a string in YAML"),
         ("resources.requests.memory=8Gi", "exceeds resources.limits.memory, 6Gi"),
         ("podAntiAffinity=null", "podAntiAffinity"),
@@ -342,7 +413,7 @@ def test_memory_limit_caps_the_daemons(file, daemons):
         ("backup.url=/backups", "set backup.existingClaim"),
         ("backup.url=/tmp/kv,backup.existingClaim=mine", "url"),
         ("backup.url=/backups/../tmp,backup.existingClaim=mine", "url"),
-        ("tls.certificateSecret=issued", "set tls.enabled=true"),
+        ("tls.enabled=false,tls.certificateSecret=issued", "set tls.enabled=true"),
         ("http.allowedHosts={*.example.com}", "allowedHosts"),
     ],
 )
@@ -359,7 +430,7 @@ def test_names_follow_the_release():
 
 def test_generated_secret_fits_every_address_also_after_a_rotation(tmp_path):
     (secret,) = of_kind("Secret", EVERYTHING)
-    assert secret["metadata"]["annotations"]["helm.sh/hook"] == "pre-install"  # so that no rollback changes it
+    assert secret["metadata"]["annotations"]["helm.sh/hook"] == "pre-install,pre-upgrade"  # no rollback changes it
     for name, data in secret["data"].items():
         (tmp_path / name).write_bytes(base64.b64decode(data))
     assert len(ClusterKey.load(tmp_path / "cluster.key").keys) == 1
@@ -373,6 +444,16 @@ def test_generated_secret_fits_every_address_also_after_a_rotation(tmp_path):
             handshake(old, new, host)
             handshake(new, old, host)
     assert not of_kind("Secret", "tls.enabled=true,tls.existingSecret=mine")
+
+
+def test_generated_certificate_of_the_gateway_fits_its_names_and_is_not_the_nodes(tmp_path):
+    values = f"{EVERYTHING},http.httpsSecret="
+    data = named("Secret", "raftkv-https", values)["data"]
+    for key, name in {"ca.crt": "ca.pem", "tls.crt": "tls.pem", "tls.key": "tls.key"}.items():
+        (tmp_path / name).write_bytes(base64.b64decode(data[key]))
+    for host in ("raftkv-http", "raftkv-http.raftkv.svc", "raftkv-http.raftkv.svc.cluster.local", "kv.example.com"):
+        handshake(tmp_path, tmp_path, host)
+    assert data["ca.crt"] != named("Secret", "raftkv-tls", values)["data"]["ca.pem"]
 
 
 def test_the_manuals_certificate_fits_every_address(tmp_path):
@@ -466,4 +547,30 @@ def test_gateway_accepts_its_arguments_and_the_names_of_its_service():
     assert values["hosts"] == (",".join([*names, "kv.example.com"]),)
     assert values["https_cert"] == "/etc/raftkv/https/tls.crt"
     for probe in ("livenessProbe", "readinessProbe"):
-        assert container[probe]["httpGet"] == {"path": "/livez", "port": "http", "scheme": "HTTPS"}
+        assert container[probe]["httpGet"] == {"path": "/livez", "port": "https", "scheme": "HTTPS"}
+
+
+@pytest.mark.parametrize(
+    ("values", "ports"),
+    [
+        ("nodes=3", {7080: "https tls", 7443: "https tls"}),
+        ("tls.stage=require", {7080: "https tls", 7443: "https tls"}),
+        ("http.insecure=true", {7080: "insecure tls", 7443: "https tls"}),
+        ("tls.stage=accept", {7080: "insecure", 7443: "https insecure tls"}),
+        ("tls.stage=accept,http.httpsSecret=web", {7080: "https insecure", 7443: "https insecure"}),
+        ("tls.enabled=false", {7080: "insecure"}),
+        ("tls.enabled=false,http.httpsSecret=web", {7080: "https insecure"}),
+    ],
+)
+def test_each_port_of_the_gateway_has_https_unless_the_values_keep_it_plain(values, ports):
+    values = f"http.enabled=true,{values}"
+    containers = named("Deployment", "raftkv-http", values)["spec"]["template"]["spec"]["containers"]
+    features = {}
+    for container in containers:
+        options = http.make_context("http", container["args"][1:]).params
+        has = {"https": options["https_cert"], "insecure": variables_of(container), "tls": options["tls_ca"]}
+        (port,) = container["ports"]
+        assert options["listen"].endswith(f":{port['containerPort']}")
+        features |= dict.fromkeys(port.values(), " ".join(name for name in has if has[name]))
+    service = named("Service", "raftkv-http", values)["spec"]["ports"]
+    assert {each["port"]: features[each.get("targetPort", each["port"])] for each in service} == ports

@@ -107,16 +107,15 @@ for target in {nodes["static_configs"][0]["targets"]}:
         ("nameOverride=kv", 'nameOverride can\'t change from "raftkv" to "kv"'),
         ("clusterDomain=example.invalid", 'clusterDomain can\'t change from "cluster.local" to "example.invalid"'),
         ("shards=64", 'shards can\'t change from "32" to "64"'),
-        ("tls.enabled=false", 'tls.enabled can\'t change from "true" to "false"'),
+        ("tls.enabled=false", "requires TLS and authentication, which is permanent"),
+        ("tls.stage=accept", "requires TLS and authentication, which is permanent"),
+        ("tls.stage=require", "installed with TLS, so omit tls.stage"),
         ("tls.extraNames={kv.example.invalid}", "is not valid for kv.example.invalid"),
         ("storage.size=40Gi", "Kubernetes can't change a StatefulSet's storage"),
     ],
 )
 def test_unsafe_upgrade_is_refused(cluster, value, message):
-    status, output = cluster.attempt(f"{UPGRADE.strip()} --set {value}")
-    assert status != 0
-    assert message in output
-    assert len(json.loads(cluster.run("helm history raftkv -n raftkv -o json"))) == 1
+    assert message in cluster.refusal(f"--set {value}")
 
 
 def test_new_clients_connect_while_the_coordinators_are_down(cluster, users):
@@ -340,7 +339,7 @@ def test_rotate_the_certificate(cluster):
     cluster.values["dnsCacheSeconds"] = 0  # no client is running
     for number, folder in enumerate(("pki2/step-1", "pki2/step-2", "pki2")):
         cluster.kubectl(f"create secret generic round-{number} --from-file={folder}/hosts/raftkv")
-        cluster.values["tls"]["existingSecret"] = f"round-{number}"
+        cluster.values["tls"] = {"existingSecret": f"round-{number}"}
         cluster.run(UPGRADE)
     trusted = cluster.kubectl("exec raftkv-0 -- cat /etc/raftkv/secure/ca.pem")
     assert trusted == (cluster.folder / "pki2" / "ca.pem").read_text()

@@ -23,18 +23,12 @@ for host in sys.argv[1:]:
         with context.wrap_socket(socket.create_connection((host, port)), server_hostname=host) as tls:
             print(int(tls.getpeercert()["serialNumber"], 16))
 """
-CURL = """
-import base64, pathlib, sys, urllib.request
-login = base64.b64encode(b"app:" + pathlib.Path("/etc/app/app.secret").read_bytes().strip()).decode()
-request = urllib.request.Request(sys.argv[1], headers={"Authorization": f"Basic {login}"})
-print(urllib.request.urlopen(request).read().decode())
-"""
 
 
 def issue(cluster, serial):
     """Do what cert-manager does for the manual's Certificate: a new RSA key in PKCS #1, and no subject."""
     spec = yaml.safe_load((cluster.folder / "certificate.yaml").read_text())["spec"]
-    names = ",".join(f"DNS:{name}" for name in spec["dnsNames"])
+    names = ",".join(f"DNS:{name}" for name in (*spec["dnsNames"], f"raftkv-http.{cluster.namespace}.svc"))
     usages = "keyUsage=critical,digitalSignature,keyEncipherment\nextendedKeyUsage=serverAuth,clientAuth"
     (cluster.folder / "extensions").write_text(f"subjectAltName=critical,{names}\n{usages}\n")
     script = f"""
@@ -55,13 +49,19 @@ def runs(cluster):
 
 def test_install(cluster, users):
     cluster.add_trial_values()
-    cluster.add_values("certificateSecret:")
     cluster.values |= {
         "nodes": 4,
         "auditLog": True,
         "http": {"enabled": True, "replicas": 1},
         "podSecurityContext": {"runAsUser": 1_000_680_000, "runAsGroup": 0, "fsGroup": 1_000_680_000},
     }
+    log = argo.sync(cluster)
+    assert "the Secret raftkv-tls is missing: create it, or set tls.existingSecret" in log
+    assert "the Secret raftkv-https is missing: create it, or set http.httpsSecret" in log
+    assert not cluster.get("statefulsets")
+
+    cluster.add_values("certificateSecret:")
+    cluster.values["http"]["httpsSecret"] = "raftkv-certificate"
     cluster.follow("kind: Certificate")
     issue(cluster, 1)
     assert argo.sync(cluster) is None
@@ -70,7 +70,7 @@ def test_install(cluster, users):
     applications.start_client(cluster)
     users.kv("put greeting hello")
     users.data = users.scan()
-    assert users.python(CURL, f"http://raftkv-http.{cluster.namespace}.svc:7080/v1/kv/greeting") == ["hello"]
+    assert users.http_get("greeting", "https", 7080, ca="ca.crt") == "hello"
     lines = cluster.kubectl("logs -l app.kubernetes.io/component=node --tail=-1").splitlines()
     assert "change" in {json.loads(line)["event"] for line in lines if line.startswith("{")}
 

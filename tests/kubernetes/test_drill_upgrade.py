@@ -3,12 +3,8 @@
 import json
 import os
 import signal
-import subprocess
 from contextlib import contextmanager
 
-import pytest
-
-from tests.compatibility.old_release import archive
 from tests.kubernetes import users as applications
 from tests.kubernetes.cluster import DRILL, INSTALL, OLD, THREE, UPGRADE, interrupt, served_by
 
@@ -37,14 +33,9 @@ def releases(cluster):
 
 
 def test_install_the_old_chart(cluster, users):
-    if cluster.old_image is None:
-        pytest.skip("set RAFTKV_TEST_OLD_IMAGE")
-    (cluster.folder / "old").mkdir()
-    chart = archive(OLD, "deploy/helm")
-    subprocess.run(["tar", "-x", "--strip-components=2", "-C", cluster.folder / "old"], input=chart, check=True)
     cluster.add_trial_values()
-    cluster.use_image(cluster.old_image)
-    cluster.run(INSTALL.splitlines()[0].replace("deploy/helm/raftkv", "old/raftkv"))
+    cluster.values |= {"tls": {"enabled": True}, "http": {"enabled": True, "replicas": 1}}
+    cluster.install_old_chart()
     cluster.follow("secret app")
     applications.start_client(cluster)
     users.kv("put greeting hello")
@@ -52,9 +43,14 @@ def test_install_the_old_chart(cluster, users):
     assert releases(cluster) == [OLD] * 3
 
 
+def test_upgrade_that_would_cut_off_the_gateways_callers_is_refused(cluster):
+    assert "Set http.insecure=true" in cluster.refusal()
+    assert "Set http.insecure=true" in cluster.refusal("--reuse-values")
+
+
 def test_roll_back_an_unfinished_upgrade(cluster):
     before = cluster.uids()
-    cluster.use_image(cluster.image)
+    cluster.values["http"]["insecure"] = True
     with service_never_empty(cluster):
         upgrade = cluster.start(UPGRADE)
         cluster.wait_until(lambda: cluster.uids().get("raftkv-2") not in (None, before["raftkv-2"]))
@@ -72,3 +68,16 @@ def test_upgrade_with_the_released_values(cluster, users):
     assert OLD not in releases(cluster)
     assert cluster.served("raftkv") == cluster.served("raftkv-redis") == THREE
     cluster.run(INSTALL.splitlines()[1])
+
+
+def test_callers_of_the_gateway_move_to_https(cluster, users):
+    before = cluster.uids()
+    cluster.follow("https-ca.pem")
+    assert users.http_get("greeting", "http", 7080) == users.http_get("greeting", "https", 7443) == "hello"
+    del cluster.values["http"]["insecure"]
+    cluster.run(UPGRADE)
+    cluster.wait_for_gateways()
+    assert users.http_get("greeting", "https", 7080) == users.http_get("greeting", "https", 7443) == "hello"
+    assert users.http_get("greeting", "http", 7080) == "no reply"
+    assert "raftkv-https is not valid for kv.example.com" in cluster.refusal("--set http.allowedHosts={kv.example.com}")
+    assert cluster.uids() == before

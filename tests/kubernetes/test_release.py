@@ -17,13 +17,15 @@ from raftkv.kubernetes import pod as in_pod
 from raftkv.kubernetes.__main__ import programs
 from raftkv.kubernetes.api import Claim, Pod, StatefulSet, parse_pod
 from raftkv.kubernetes.nodes import PUBLISH_S, Nodes, NotYet
-from raftkv.kubernetes.release import Release, Values
+from raftkv.kubernetes.release import TLS_ENABLED, Generated, Release, Values
 from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 START_S = 6
-PERMANENT = {"raftkv/shards": "32", "raftkv/name": "kv"}
+PERMANENT = {"raftkv/shards": "32", "raftkv/name": "kv", TLS_ENABLED: "true"}
+OPEN = PERMANENT | {TLS_ENABLED: "false"}
 UPGRADE_FIRST = "upgrade to the chart and image of 0.6.0, and run its `raftkv-ctl upgrade` first"
+ROLL = ["restart kv-2", "restart kv-1", "restart kv-0"]
 CRASHES = "crashes"
 """A revision whose nodes don't start."""
 
@@ -45,6 +47,7 @@ class Machine:
     is_labelled: bool = True
     is_stopping: bool = False
     is_too_old: bool = False
+    tls_mode: str | None = "require"
 
 
 class World(Nodes):
@@ -58,13 +61,20 @@ class World(Nodes):
         self.machines = {f"kv-{ordinal}": Machine(next(self._uids)) for ordinal in range(nodes)}
         self.actions, self.restarts_s, self.needed = [], [], set()
         self.jobs, self.state, self.volumes, self.unhealthy_until_s = set(), {}, set(self.machines), 0
-        self.is_being_deleted, self.has_labeler, self.protected = False, True, set()
+        self.is_being_deleted, self.has_labeler, self.annotations = False, True, {}
+        self.permanent, self.auth, self.tls_mode = PERMANENT, "on", "require"
         for module in (release, in_pod):
             monkeypatch.setattr(module, "time", self)
         monkeypatch.setattr(labeler, "is_serving", lambda pod: pod.is_ready)
 
-    def hooks(self, nodes=3, groups=1, replicas=3, permanent=PERMANENT, name="kv"):
-        return Release(Values(name, nodes, groups, replicas, 32, "small", 30, permanent, "ours"), self, self)
+    def hooks(self, nodes=3, groups=1, replicas=3, permanent=PERMANENT, name="kv", stage=None):
+        return Release(Values(name, nodes, groups, replicas, 32, "small", 30, permanent, "ours", stage), self, self)
+
+    def upgrade_to(self, stage):
+        hooks = self.hooks(permanent=OPEN, stage=stage)
+        hooks.pre_upgrade()
+        self.revision, self.tls_mode = str(stage), stage
+        hooks.post_upgrade()
 
     def monotonic(self):
         return self.now_s
@@ -75,7 +85,7 @@ class World(Nodes):
             raise StillWaiting
 
     def stateful_set(self, name):
-        recorded = PERMANENT | {"raftkv/storage": self.storage}
+        recorded = self.permanent | {"raftkv/storage": self.storage}
         return StatefulSet(self.uid, len(self.machines), self.revision, recorded) if self.uid else None
 
     def pod(self, name):
@@ -85,7 +95,7 @@ class World(Nodes):
         age_s = self.now_s - each.since_s - START_S if is_started else math.inf
         is_ready = is_started and not each.problem
         facts = is_started, is_ready, each.is_stopping, "it is starting", "", age_s, each.is_labelled
-        return Pod(name, each.uid, each.revision, *facts)
+        return Pod(name, each.uid, each.revision, *facts, has_tls=each.tls_mode is not None)
 
     def label_pod(self, pod, *, is_serving):
         self.machines[pod.name].is_labelled = is_serving
@@ -100,7 +110,7 @@ class World(Nodes):
         return self.state
 
     def add_to_config_map(self, name, data):
-        self.state |= data
+        self.state = {key: value for key, value in (self.state | data).items() if value is not None}
 
     def delete_pod(self, pod):
         self.actions.append(f"restart {pod.name}")
@@ -108,17 +118,21 @@ class World(Nodes):
         each = self.machines[pod.name]
         each.uid, each.revision, each.since_s = next(self._uids), self.revision, self.now_s
         each.is_labelled = self.has_labeler
+        each.tls_mode = self.state.get("RAFTKV_TLS_MODE", "require") if self.tls_mode == "require" else self.tls_mode
+        modes = {each.tls_mode for each in self.machines.values()}
+        assert any(modes <= pair for pair in ({None, "accept"}, {"accept", "dial"}, {"dial", "require"})), modes
         if f"delete data-{pod.name}" in self.actions:
             each.problem, each.state = "", "up"
 
     def claim(self, name):
-        return Claim(name, name, PERMANENT) if name.removeprefix("data-") in self.volumes else None
+        recorded = self.permanent | self.annotations.get(name, {})
+        return Claim(name, name, recorded) if name.removeprefix("data-") in self.volumes else None
 
     def claims(self, selector):
         return [self.claim(f"data-{pod}") for pod in self.volumes]
 
-    def protect_claim(self, name):
-        self.protected.add(name)
+    def annotate_claim(self, name, annotations):
+        self.annotations[name] = self.annotations.get(name, {}) | annotations
 
     def delete_claim(self, name, uid):
         self.actions.append(f"delete {name}")
@@ -143,6 +157,10 @@ class World(Nodes):
             if self.now_s < self.unhealthy_until_s:
                 raise LocalFailure("it accepts no new connections")
             return {}
+        if command == "auth":
+            if not arguments:
+                return {"mode": self.auth}
+            (self.auth,) = arguments
         if command == "nodes":
             present = {name: each for name, each in self.machines.items() if each.state != "removed"}
             rows = [(self.address(name), name, each.state) for name, each in present.items()]
@@ -173,6 +191,15 @@ def world(monkeypatch):
 @pytest.fixture
 def five(monkeypatch):
     return World(monkeypatch, 5)
+
+
+@pytest.fixture
+def opened(world):
+    """A release that was installed without TLS."""
+    world.permanent, world.auth, world.tls_mode = OPEN, "off", None
+    for each in world.machines.values():
+        each.tls_mode = None
+    return world
 
 
 def test_update_restarts_one_pod_at_a_time_and_waits_for_dns_caches(world):
@@ -280,7 +307,7 @@ def test_update_stops_after_one_pod_if_no_labeler_works(world):
     with pytest.raises(StillWaiting):
         world.hooks().post_upgrade()
     assert world.actions == ["restart kv-2"]
-    assert world.protected == {"data-kv-0", "data-kv-1", "data-kv-2"}
+    assert world.annotations == dict.fromkeys(("data-kv-0", "data-kv-1", "data-kv-2"), release.PROTECTED)
 
 
 def test_first_sync_checks_the_claims_of_an_earlier_install(five):
@@ -289,9 +316,9 @@ def test_first_sync_checks_the_claims_of_an_earlier_install(five):
     with pytest.raises(LocalFailure, match="claim data-kv-3 of an earlier install"):
         five.hooks(3).pre_upgrade()
     with pytest.raises(LocalFailure, match='name can\'t change from "kv" to "other"'):
-        five.hooks(5, permanent={"raftkv/name": "other"}, name="other").pre_upgrade()
+        five.hooks(5, permanent=PERMANENT | {"raftkv/name": "other"}, name="other").pre_upgrade()
     with pytest.raises(LocalFailure, match='shards can\'t change from "32" to "64"'):
-        five.hooks(5, permanent={"raftkv/shards": "64"}).pre_upgrade()
+        five.hooks(5, permanent=PERMANENT | {"raftkv/shards": "64"}).pre_upgrade()
 
 
 def test_old_pod_is_refused_before_any_request_that_its_role_forbids(world):
@@ -345,6 +372,103 @@ def test_hook_says_which_secret_it_is_waiting_for(world, tmp_path, caplog):
     world.sleep = lambda _: (tmp_path / "ca.pem").touch()
     world.hooks().wait_for_files({tmp_path: "nothing", tmp_path / "ca.pem": "ca.crt in the Secret issued"})
     assert [each.partition(";")[0] for each in caplog.messages] == ["waiting: missing ca.crt in the Secret issued"]
+
+
+def test_hook_fails_at_once_without_a_secret_that_only_helm_would_create(world, tmp_path):
+    generated = [Generated(str(tmp_path / "cluster.key"), "kv-tls", "tls.existingSecret")]
+    with pytest.raises(LocalFailure, match=r"the Secret kv-tls is missing: create it, or set tls\.existingSecret"):
+        world.hooks().wait_for_files({tmp_path / "cluster.key": "kv-tls"}, generated)
+    assert world.now_s == 0
+
+
+@pytest.mark.parametrize(("permanent", "stage"), [(PERMANENT, None), (OPEN, "require")], ids=["default", "require"])
+@pytest.mark.parametrize("is_installed", [True, False], ids=["installed", "only claims"])
+def test_open_release_is_refused_with_both_ways_on(opened, tmp_path, permanent, stage, is_installed):
+    if not is_installed:
+        opened.uid, opened.machines = "", {}
+    hooks = opened.hooks(permanent=permanent, stage=stage)
+    for step in (hooks.pre_upgrade, lambda: hooks.wait_for_files({}, [Generated(str(tmp_path / "absent"), "", "")])):
+        with pytest.raises(LocalFailure, match=r"tls\.stage=accept.*tls\.enabled=false"):
+            step()
+    assert opened.actions == []
+
+
+def test_open_release_may_stay_open(opened):
+    opened.upgrade_to(None)
+    assert (opened.actions, opened.auth) == (ROLL, "off")
+
+
+def test_two_upgrades_secure_an_open_release(opened):
+    opened.upgrade_to("accept")
+    assert opened.actions == [*ROLL, "auth trial"]
+    with pytest.raises(LocalFailure, match="is being secured"):
+        opened.hooks().pre_upgrade()
+    opened.actions = []
+    opened.upgrade_to("require")
+    opened.upgrade_to("require")
+    assert opened.actions == ["secret chart-admin", "allow chart-admin admin", "auth on", *ROLL, *ROLL]
+    assert {each.tls_mode for each in opened.machines.values()} == {"require"}
+    assert "RAFTKV_INSECURE" not in opened.state
+
+
+def interrupt_securing(world, restarts):
+    world.upgrade_to("accept")
+    world.actions, world.restarts_s, drain = [], [], world.drain
+
+    def interrupt(pod):
+        if len(world.restarts_s) == restarts:
+            raise StillWaiting
+
+    world.drain = interrupt
+    with pytest.raises(StillWaiting):
+        world.upgrade_to("require")
+    world.drain = drain
+
+
+@pytest.mark.parametrize("restarts", range(6))
+def test_interrupted_securing_resumes_and_skips_no_tls_mode(opened, restarts):
+    interrupt_securing(opened, restarts)
+    opened.upgrade_to("require")
+    assert [each for each in opened.actions if "restart" in each] == ROLL + ROLL
+    assert {each.tls_mode for each in opened.machines.values()} == {"require"}
+
+
+def test_securing_can_be_undone_before_the_second_restart(opened):
+    interrupt_securing(opened, 2)
+    opened.upgrade_to("accept")
+    assert ({each.tls_mode for each in opened.machines.values()}, opened.auth) == ({"accept"}, "trial")
+
+
+def test_stage_accept_keeps_the_operators_own_auth_on(opened):
+    opened.auth = "on"
+    opened.upgrade_to("accept")
+    assert opened.auth == "on"
+
+
+@pytest.mark.parametrize(
+    ("permanent", "stage", "message"),
+    [(OPEN, None, "is permanent"), (OPEN, "accept", "is permanent"), (PERMANENT, None, "keep tls.stage=require")],
+    ids=["open", "accept", "no stage"],
+)
+def test_secured_release_keeps_its_stage(opened, permanent, stage, message):
+    interrupt_securing(opened, 3)
+    with pytest.raises(LocalFailure, match=message):
+        opened.hooks(permanent=permanent, stage=stage).pre_upgrade(is_rollback=True)
+
+
+@pytest.mark.parametrize(("stage", "message"), [(None, "is permanent"), ("require", "omit tls.stage")])
+def test_release_that_was_installed_with_tls_has_no_stages(world, stage, message):
+    with pytest.raises(LocalFailure, match=message):
+        world.hooks(permanent=OPEN, stage=stage).pre_upgrade()
+
+
+@pytest.mark.parametrize(("mode", "has_tls"), [("accept", False), ("dial", True)])
+def test_programs_dial_as_their_node_does(monkeypatch, mode, has_tls):
+    for name, value in {"TLS_MODE": mode, "TLS_CA": "ca.pem", "CLUSTER_KEY": "cluster.key"}.items():
+        monkeypatch.setenv(f"RAFTKV_{name}", value)
+    monkeypatch.setattr("subprocess.run", lambda *_, env, **__: CompletedProcess([], 0, json.dumps(list(env))))
+    names = Nodes("kv-nodes").ctl("nodes")
+    assert ("RAFTKV_TLS_CA" in names, "RAFTKV_CLUSTER_KEY" in names) == (has_tls, True)
 
 
 def test_shrink_removes_groups_then_nodes_then_their_claims(five):

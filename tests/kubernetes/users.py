@@ -17,6 +17,17 @@ from tests.kubernetes.tools import CHART
 TIMEOUT_S = 10
 """Of native requests, as by default."""
 DEFAULTS = yaml.safe_load((CHART / "values.yaml").read_text())
+CURL = """
+import base64, http.client, pathlib, ssl, sys, urllib.request
+secret, headers = pathlib.Path("/etc/app/app.secret"), {{}}
+if secret.exists():
+    headers["Authorization"] = "Basic " + base64.b64encode(b"app:" + secret.read_bytes().strip()).decode()
+context = ssl.create_default_context(cadata={ca!r})
+try:
+    print(urllib.request.urlopen(urllib.request.Request(sys.argv[1], headers=headers), context=context).read().decode())
+except (OSError, http.client.HTTPException) as error:
+    print(getattr(error, "code", "no reply"))
+"""
 
 
 def start_pod(cluster, name, script, variables=None, secret=None):
@@ -45,16 +56,15 @@ def start_pod(cluster, name, script, variables=None, secret=None):
     cluster.kubectl(f"wait --for=condition=Ready pod/{name} --timeout={HANG_S}s")
 
 
-def start_client(cluster):
+def start_client(cluster, name="client", secret="raftkv-app"):
+    """Without a `secret`, the client has neither TLS nor a user."""
     variables = {
         "RAFTKV_CONTROLLERS": f"raftkv.{cluster.namespace}.svc:7000",
-        "RAFTKV_TLS_CA": "/etc/app/ca.pem",
-        "RAFTKV_USER": "app",
-        "RAFTKV_PASSWORD_FILE": "/etc/app/app.secret",
         "RAFTKV_TIMEOUT": "120",
         "LOAD_TIMEOUT_S": str(TIMEOUT_S),
     }
-    start_pod(cluster, "client", "sleep infinity", variables, "raftkv-app")
+    login = {"RAFTKV_TLS_CA": "/etc/app/ca.pem", "RAFTKV_USER": "app", "RAFTKV_PASSWORD_FILE": "/etc/app/app.secret"}
+    start_pod(cluster, name, "sleep infinity", variables | (login if secret else {}), secret)
 
 
 def start_s3(cluster):
@@ -87,20 +97,28 @@ def start_s3(cluster):
 
 
 class Users:
-    """`data` is what the cluster held after the last load."""
+    """The applications in `pod`. `data` is what the cluster held after the last load."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, pod="client"):
         self.cluster = cluster
+        self.pod = pod
         self.data = set()
         self.redis_connections = 0
         self._loads = 0
 
     def kv(self, arguments, stdin=b""):
-        return self.cluster.kubectl(f"exec -i client -- raftkv-kv {arguments}", stdin)
+        return self.cluster.kubectl(f"exec -i {self.pod} -- raftkv-kv {arguments}", stdin)
 
     def python(self, program, *arguments):
         """Run a program in the client's pod, and return the lines that it prints."""
-        return self.cluster.kubectl(f"exec -i client -- python - {' '.join(arguments)}", program.encode()).splitlines()
+        command = f"exec -i {self.pod} -- python - {' '.join(arguments)}"
+        return self.cluster.kubectl(command, program.encode()).splitlines()
+
+    def http_get(self, key, scheme, port, ca="https-ca.pem"):
+        """Return the key's value from the gateway; else the error's status, or "no reply"."""
+        program = CURL.format(ca=(self.cluster.folder / ca).read_text() if scheme == "https" else None)
+        (reply,) = self.python(program, f"{scheme}://raftkv-http.{self.cluster.namespace}.svc:{port}/v1/kv/{key}")
+        return reply
 
     def scan(self):
         return set(self.kv("scan").splitlines())
@@ -109,7 +127,7 @@ class Users:
     def load(self, step):
         """Check a native and a Redis load during the block: no request fails, and no write is lost, now or earlier."""
         self._loads += 1
-        name, inside, began_s = f"-{self._loads}-", self.cluster.inside("client"), time.monotonic()
+        name, inside, began_s = f"-{self._loads}-", self.cluster.inside(self.pod), time.monotonic()
         program = (Path(__file__).parent / "redis_client.py").read_text()
         command = [*inside, "python", "-c", program, f"raftkv-redis.{self.cluster.namespace}.svc", f"redis{name}"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as redis:

@@ -2,9 +2,8 @@
 # "Permanent" values can't change while the release's volumes exist.
 
 image:
-  # Your image, built from the repository's Dockerfile. No image is published: the default is for machines that have it
-  # already, and others would pull it from a public registry's library, which is not ours.
-  repository: raftkv
+  # Required: your image, built from the repository's Dockerfile. No image is published.
+  repository: ""
   # The default is the chart's appVersion. To pin a digest, write 0.7.0@sha256:DIGEST.
   tag: ""
   pullPolicy: IfNotPresent
@@ -51,8 +50,12 @@ zones:
   enabled: false
 
 tls:
-  # Permanent. Turns on TLS and authentication.
-  enabled: false
+  # TLS and authentication, which are permanent once they are on. With false, the pods get RAFTKV_INSECURE=1, and anyone
+  # who can connect to them has full access.
+  enabled: true
+  # Only for a release that was installed with enabled: false. To secure it without downtime, upgrade with "accept",
+  # give the clients their credentials, and upgrade with "require". Keep "require" from then on.
+  stage: ""
   # A Secret with the files of a host folder from `raftkv secure`. If this is empty, the chart creates the Secret
   # NAME-tls once, with certificates that are valid for ten years, and never changes or deletes it.
   existingSecret: ""
@@ -73,14 +76,17 @@ redis:
     annotations: {}
 
 http:
-  # Run HTTP gateways behind the Service NAME-http, on port 7080. With TLS they get only the CA certificate, unless
-  # settings.tls_clients is "require": then they also get the nodes' certificate and its key.
+  # Run HTTP gateways behind the Service NAME-http. With TLS they serve HTTPS, on ports 7080 and 7443, and get only the
+  # cluster's CA certificate. If settings.tls_clients is "require", they also get the nodes' certificate and its key.
   enabled: false
   replicas: 2
   # Host names that callers use besides those of the Service, such as that of an Ingress. Wildcards are not supported.
   allowedHosts: []
-  # A Secret with tls.crt and tls.key turns on HTTPS. Without it, callers' secrets and data are not encrypted.
+  # A Secret with tls.crt and tls.key for HTTPS. If this is empty and TLS is on, the chart creates the Secret NAME-https
+  # once, with a certificate that is valid for ten years. Callers need its ca.crt.
   httpsSecret: ""
+  # Serve plain HTTP on port 7080, which exposes callers' secrets and data, while they move to HTTPS on port 7443.
+  insecure: false
   service:
     type: ClusterIP
     annotations: {}

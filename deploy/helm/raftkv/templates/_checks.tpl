@@ -1,17 +1,24 @@
 {{/* Refuses values before Helm changes anything. `lookup` finds nothing in a rendered chart; there the hook checks. */}}
 
-{{/* The permanent values. They are recorded on the claims, because those outlive the release. */}}
+{{/*
+The permanent values. They are recorded on the claims, because those outlive the release. The claim template can't
+change, so with tls.stage it keeps saying that TLS is off, and the hook corrects that on the claims.
+*/}}
 {{- define "raftkv.permanent" -}}
 raftkv/name: {{ include "raftkv.fullname" . | quote }}
 raftkv/nameOverride: {{ include "raftkv.name" . | quote }}
 raftkv/clusterDomain: {{ .Values.clusterDomain | quote }}
 raftkv/shards: {{ int .Values.shards | quote }}
-raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
+raftkv/tls.enabled: {{ and .Values.tls.enabled (empty .Values.tls.stage) | quote }}
 {{- end }}
 
 {{/* The hook checks this too, because a rollback renders nothing. */}}
 {{- define "raftkv.storage" -}}
 {{ include "raftkv.bytes" .Values.storage.size }}/{{ .Values.storage.className }}
+{{- end }}
+
+{{- define "raftkv.waysOn" -}}
+This release runs without TLS and authentication. To secure it without downtime, set tls.enabled=true and tls.stage=accept. To keep it open to anyone who can connect, set tls.enabled=false. See "Secure an open release" in docs/operating/kubernetes.md
 {{- end }}
 
 {{- define "raftkv.check" -}}
@@ -23,6 +30,17 @@ raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
 {{- define "raftkv.checkValues" -}}
 {{- $name := include "raftkv.fullname" . }}
 {{- $nodes := int .Values.nodes }}
+{{- if not .Values.image.repository }}
+{{- fail "image.repository is required, because no image is published; build and push your own, as \"Install\" in docs/operating/kubernetes.md describes" }}
+{{- end }}
+{{- /* With --reuse-values, the defaults of 0.6.0, which lack tls.stage, look like the operator's own values. */}}
+{{- if not (hasKey .Values.tls "stage") }}
+{{- if not .Values.tls.enabled }}
+{{- fail (printf "--reuse-values would keep the old chart's default of no TLS, so use --reset-then-reuse-values instead. %s" (include "raftkv.waysOn" .)) }}
+{{- else if eq .Values.image.repository "raftkv" }}
+{{- fail "--reuse-values would keep the old chart's default image, which is not ours; use --reset-then-reuse-values instead, and set image.repository" }}
+{{- end }}
+{{- end }}
 {{- if lt $nodes 3 }}
 {{- fail (printf "nodes is %d, but a cluster needs at least 3, so that it survives the loss of one" $nodes) }}
 {{- end }}
@@ -38,7 +56,7 @@ raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,42}[a-z0-9])?$" $name) }}
 {{- fail (printf "the name %q must start with a letter, and have at most 44 lowercase letters, digits and inner hyphens; set fullnameOverride" $name) }}
 {{- end }}
-{{- if and (not .Values.tls.enabled) (or .Values.tls.existingSecret .Values.tls.certificateSecret .Values.tls.caSecret .Values.tls.extraNames (.Values.settings).tls_clients) }}
+{{- if and (not .Values.tls.enabled) (or .Values.tls.stage .Values.tls.existingSecret .Values.tls.certificateSecret .Values.tls.caSecret .Values.tls.extraNames (.Values.settings).tls_clients) }}
 {{- fail "TLS values are set, but TLS and authentication would be off; set tls.enabled=true" }}
 {{- end }}
 {{- if and .Values.prometheus.operator (not .Values.prometheus.enabled) }}
@@ -85,8 +103,9 @@ raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
 {{- end }}
 {{- end }}
 {{- end }}
+{{- include "raftkv.checkTls" (dict "root" . "records" $records "present" $present) }}
 {{- range $record := $records }}
-{{- range $key, $value := include "raftkv.permanent" $ | fromYaml }}
+{{- range $key, $value := omit (include "raftkv.permanent" $ | fromYaml) "raftkv/tls.enabled" }}
 {{- $was := dig "metadata" "annotations" $key $value $record }}
 {{- if ne $was $value }}
 {{- fail (printf "%s can't change from %q to %q, because it is permanent for the data in this release's volumes. Keep the old value, or restore a backup into a new release. To discard the data instead, see \"Uninstall\" in docs/operating/kubernetes.md" (trimPrefix "raftkv/" $key) $was $value) }}
@@ -100,4 +119,33 @@ raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
 {{- fail (printf "Kubernetes can't change a StatefulSet's storage, which has size %s and className %q; see \"Larger volumes\" in docs/operating/kubernetes.md" $size $class) }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* Takes a dict of root, the records of the permanent values, and the present StatefulSet. */}}
+{{- define "raftkv.checkTls" -}}
+{{- $tls := .root.Values.tls }}
+{{- $recorded := list }}
+{{- range .records }}{{ $recorded = dig "metadata" "annotations" "raftkv/tls.enabled" "" . | append $recorded }}{{ end }}
+{{- if has "true" $recorded }}
+{{- if include "raftkv.isOpen" .root }}
+{{- fail "this release requires TLS and authentication, which is permanent, so tls.enabled can't be false, and tls.stage can't be accept" }}
+{{- end }}
+{{- range (.present.spec).volumeClaimTemplates }}
+{{- $wasOpen := eq (dig "metadata" "annotations" "raftkv/tls.enabled" "" .) "false" }}
+{{- if ne $wasOpen (not (empty $tls.stage)) }}
+{{- fail ($wasOpen | ternary "this release was secured in place, so keep tls.stage=require" "this release was installed with TLS, so omit tls.stage") }}
+{{- end }}
+{{- end }}
+{{- else if and (has "false" $recorded) (not (include "raftkv.isOpen" .root)) }}
+{{- if not (include "raftkv.hasTlsFiles" .present) }}
+{{- fail (include "raftkv.waysOn" .) }}
+{{- else if not $tls.stage }}
+{{- fail "this release is being secured; keep tls.stage=accept, or finish with tls.stage=require" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes a StatefulSet, which may be empty. */}}
+{{- define "raftkv.hasTlsFiles" -}}
+{{ range dig "spec" "template" "spec" "volumes" list . }}{{ if eq .name "secure" }}true{{ end }}{{ end }}
 {{- end }}

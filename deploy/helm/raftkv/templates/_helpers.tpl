@@ -34,6 +34,28 @@
 {{ .Values.tls.existingSecret | default (printf "%s-tls" (include "raftkv.fullname" .)) }}
 {{- end }}
 
+{{/* The Secret of the gateways' certificate; empty if they serve no HTTPS. */}}
+{{- define "raftkv.httpsSecret" -}}
+{{- if (.Values.http).enabled }}
+{{- .Values.http.httpsSecret | default (.Values.tls.enabled | ternary (printf "%s-https" (include "raftkv.fullname" .)) "") }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if the nodes serve clients that have neither TLS nor credentials. */}}
+{{- define "raftkv.isOpen" -}}
+{{ if or (not .Values.tls.enabled) (eq (.Values.tls.stage | default "") "accept") }}true{{ end }}
+{{- end }}
+
+{{/* The scheme of the gateways' port 7080. */}}
+{{- define "raftkv.httpScheme" -}}
+{{ if or .Values.http.insecure (and (include "raftkv.isOpen" .) (not .Values.http.httpsSecret)) }}http{{ else }}https{{ end }}
+{{- end }}
+
+{{/* The host names of the gateways, separated by commas. */}}
+{{- define "raftkv.httpNames" -}}
+{{ include "raftkv.serviceNames" (list . (printf "%s-http" (include "raftkv.fullname" .))) | prepend .Values.http.allowedHosts | join "," }}
+{{- end }}
+
 {{/* These three take (list $ COMPONENT). */}}
 {{- define "raftkv.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "raftkv.name" (first .) | quote }}
@@ -135,6 +157,12 @@ terminationMessagePolicy: FallbackToLogsOnError
 - {name: RAFTKV_TLS_CERT, value: /etc/raftkv/secure/tls.pem}
 - {name: RAFTKV_TLS_KEY, value: /etc/raftkv/secure/tls.key}
 - {name: RAFTKV_CLUSTER_KEY, value: /etc/raftkv/secure/cluster.key}
+{{- end }}
+{{- if include "raftkv.isOpen" . }}
+- {name: RAFTKV_INSECURE, value: "1"}  # not the option, which 0.6.0 would refuse
+{{- if .Values.tls.enabled }}
+- {name: RAFTKV_TLS_MODE, value: accept}
+{{- end }}
 {{- end }}
 {{- end }}
 

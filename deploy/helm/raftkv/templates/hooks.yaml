@@ -8,6 +8,14 @@ deadlock with post-install. Argo CD does wait, so there NAME-hook runs in the sa
   (dict "name" "pre-upgrade" "event" "pre-upgrade" "wave" "-1")
   (dict "name" "pre-rollback" "event" "pre-rollback")
   (dict "name" "hook" "event" $post "helm" "post-install,post-upgrade,post-rollback" "wave" "0") }}
+{{- $https := include "raftkv.httpsSecret" . }}
+{{- $generated := list }}
+{{- if and .Values.tls.enabled (not .Values.tls.existingSecret) }}
+{{- $generated = append $generated (list "/etc/raftkv/secure/cluster.key" (include "raftkv.tlsSecret" .) "tls.existingSecret") }}
+{{- end }}
+{{- if and $https (not .Values.http.httpsSecret) }}
+{{- $generated = append $generated (list "/etc/raftkv/https/tls.crt" $https "http.httpsSecret") }}
+{{- end }}
 {{- range $job := $jobs }}
 ---
 apiVersion: batch/v1
@@ -61,19 +69,35 @@ spec:
             - {{ last $source }} in the Secret {{ first $source }}
             {{- end }}
             {{- end }}
+            {{- if $https }}
+            - --secret=/etc/raftkv/https/tls.crt
+            - tls.crt in the Secret {{ $https }}
+            {{- end }}
+            {{- with $.Values.tls.stage }}
+            - --stage={{ . }}
+            {{- end }}
           env:
             {{- include "raftkv.env" $ | nindent 12 }}
+            {{- with $generated }}
+            - {name: GENERATED_SECRETS, value: {{ toJson . | quote }}}  # not an option, which 0.6.0 would refuse
+            {{- end }}
           resources: {{ toJson ($.Values.hookResources | default dict) }}
           volumeMounts:
             {{- include "raftkv.mounts" $ | nindent 12 }}
+            {{- if $https }}
+            - {name: https, mountPath: /etc/raftkv/https, readOnly: true}
+            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
         {{- if $.Values.tls.enabled }}
         {{- include "raftkv.secureVolume" (dict "root" $ "isOptional" true) | nindent 8 }}
         {{- end }}
+        {{- with $https }}
+        - {name: https, secret: {secretName: {{ quote . }}, items: [{key: tls.crt, path: tls.crt}], optional: true}}
+        {{- end }}
 {{- end }}
 ---
-# The hook records here that it has created the cluster.
+# The hook records here that it has created the cluster, and how far it has secured it.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -80,6 +80,12 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- include "raftkv.env" . | nindent 12 }}
+            {{- if eq (.Values.tls.stage | default "") "require" }}
+            {{- /* The hook sets these for one rolling restart, the stage `dial` between `accept` and `require`. */}}
+            {{- range list "RAFTKV_TLS_MODE" "RAFTKV_INSECURE" }}
+            - {name: {{ . }}, valueFrom: {configMapKeyRef: {name: {{ $name }}-state, key: {{ . }}, optional: true}}}
+            {{- end }}
+            {{- end }}
             {{- if .Values.zones.enabled }}
             - {name: RAFTKV_CONFIG, value: /tmp/zone.toml}
             {{- end }}
