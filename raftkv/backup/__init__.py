@@ -7,6 +7,7 @@ Talking to the cluster:
     comparing   `verify`: takes a checkpoint on all replicas of a group, and compares their digests
     fetching    downloads the checkpoint files
     clocks      dates a backup by the daemons' wall clocks, and subtracts its age from TTLs
+    exposure    finds out whether the target of a restore is open to the network
     restoring   a full restore into an empty cluster
     selected    a partial restore into a live cluster
     rebuilding  restores collections into a live cluster

@@ -20,7 +20,8 @@ from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Root
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.users import User
+from raftkv.machines.users import UserTable
+from raftkv.protocol.users import Mode, User
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level
 
@@ -55,10 +56,19 @@ class Contents:
 
     @property
     def users(self) -> Mapping[str, User]:
-        """The users in the newest of the groups' tables. A backup has no copy of the controllers, which keep it."""
+        return self._user_table.users
+
+    @property
+    def had_authentication(self) -> bool:
+        """Whether the cluster that was backed up refused anonymous clients."""
+        return self._user_table.mode is Mode.ON or self.manifest.required_tls
+
+    @property
+    def _user_table(self) -> UserTable:
+        """The newest of the groups' tables. A backup has no copy of the controllers, which keep it."""
         tables = [each[0].users for each in self._machines.values()]
         tables += [each[0].users for each in self.coordinators.values()]
-        return max(tables, key=lambda table: table.num).users if tables else {}
+        return max(tables, key=lambda table: table.num, default=UserTable())
 
     def pairs(
         self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b""), shards: Collection[int] | None = None

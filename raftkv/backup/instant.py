@@ -31,6 +31,7 @@ from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.replies.restores import CLOSED
 from raftkv.protocol.requests.backups import IDLE_S, BackupDescribe, BackupDrop, BackupGoOn, BackupHalt, BackupPrepare
+from raftkv.protocol.users import Mode
 
 TRIES_MAX = 5
 REST = 10
@@ -72,7 +73,8 @@ async def take(client: BackupClient, stores: Sequence[str] = ()) -> AsyncIterato
     `stores` are the ids of the replicas that should make the copies if they can, the best first. Raise BackupError,
     Denied, NotAuthenticated, or Unavailable with the last reason if all tries fail.
     """
-    check_level(await client.standing())
+    check_level(standing := await client.standing())
+    client.has_users = standing.auth.users_num > 0
     left: dict[int, tuple[str, ...]] = {}
     for number in range(1, TRIES_MAX + 1):
         attempt = _Attempt(client, left)
@@ -161,6 +163,9 @@ class _Attempt:
         manifest = Manifest(
             cluster_id, standing.level.number, self._number, standing.map_time_ms, clock.at_ms(made_s), places, files
         )
+        exposed = [each["exposure"] for each in answers if "exposure" in each and each["exposure"]["listeners"]]
+        if exposed and standing.auth.mode != Mode.ON and not any(each["open"] for each in exposed):
+            manifest = manifest._replace(required_tls=True)
         return Instant(manifest, copies, self.halted_s)
 
     async def keep_copies(self) -> None:

@@ -63,6 +63,9 @@ class Manifest(NamedTuple):
 
     If `salvage` is set, the copies are from different moments, `halt` and `number` are 0, and the times are those of
     the latest copy. `lags_ms` then says how much earlier each of the `groups` stopped.
+
+    `required_tls` says that authentication wasn't on, but that the cluster's listeners beyond loopback admitted only
+    clients with a certificate or a login. Neither 0.6.0 nor a salvage knows that.
     """
 
     cluster_id: str
@@ -76,6 +79,7 @@ class Manifest(NamedTuple):
     salvage: Salvaged | None = None
     clock_ms: int = 0
     lags_ms: tuple[int, ...] = ()
+    required_tls: bool = False
 
     @property
     def id(self) -> bytes:
@@ -108,7 +112,7 @@ class Manifest(NamedTuple):
 
     def encode(self) -> bytes:
         backup = {**self._asdict(), "groups": [group._asdict() for group in self.groups]}
-        for name in ("salvage", "clock_ms", "lags_ms"):
+        for name in ("salvage", "clock_ms", "lags_ms", "required_tls"):
             if not backup[name]:
                 del backup[name]
         if self.salvage is not None:
@@ -161,6 +165,7 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
             None if salvage is None else Salvaged(*(tuple(map(int, salvage[name])) for name in Salvaged._fields)),
             int(backup.get("clock_ms", 0)),
             tuple(map(int, backup.get("lags_ms", ()))),
+            bool(backup.get("required_tls")),
         )
         if _is_consistent(manifest):
             return manifest

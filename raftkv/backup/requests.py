@@ -26,8 +26,8 @@ from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.restores import Restore
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.replies.transactions import decode_decide_reply
-from raftkv.protocol.requests.backups import BackupRequest
-from raftkv.protocol.requests.cluster import LATEST_CONFIG
+from raftkv.protocol.requests.backups import BackupPrepare, BackupRead, BackupRequest
+from raftkv.protocol.requests.cluster import LATEST_CONFIG, ListUsers
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest
 from raftkv.protocol.timeouts import PAUSE_S_MIN, pause_s
 from raftkv.protocol.users import User
@@ -43,6 +43,8 @@ class BackupClient(Controllers):
 
     answer_s = ANSWER_SHARE * PAUSE_S_MIN
     """How long a daemon may take to answer during a write barrier."""
+    has_users = False
+    """Whether the cluster has had users, so that its files may contain the hashes of their secrets."""
 
     def adapt_to(self, leaders: Iterable[StatusReply]) -> None:
         """Fit `answer_s` to the shortest barrier of these leaders."""
@@ -71,7 +73,9 @@ class BackupClient(Controllers):
 
     async def backup(self, address: str, request: BackupRequest) -> list[Any]:
         """Send a BACKUP request to the daemon at `address`, once, and return its answer."""
-        answer = await self._ask_one(self._cluster.call("backup"), address, request)
+        call = self._cluster.call("backup")
+        call.has_hashes = self.has_users and isinstance(request, BackupPrepare | BackupRead)
+        answer = await self._ask_one(call, address, request)
         if type(answer) is not list:
             raise bad_reply("a backup request")
         return answer
@@ -104,6 +108,12 @@ class BackupClient(Controllers):
         with suppress(OutcomeUnknown):  # map time jumps with it, so an attempt that is sent again has expired
             return number == await self._change(name, end)
         return number == await self._change(name, end)
+
+    async def check_may_add_users(self) -> None:
+        """Raise unless this client is an admin, and may send hashes of secrets to the controllers."""
+        call = self._cluster.call("users")
+        call.has_hashes = True
+        await self._cluster.caller.ask(call, self._cluster.router.controllers_route, ListUsers(), lambda _: None)
 
     async def add_users(self, users: Mapping[str, User]) -> tuple[int, tuple[str, ...]]:
         """Create those of the users that don't exist. Return their number, and the replicas that lack them so far."""

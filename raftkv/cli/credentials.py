@@ -52,7 +52,7 @@ def select_access(
 
 
 class Target(NamedTuple):
-    """The cluster that a click command is to use. `arguments` are for an `SdkConnector`."""
+    """The cluster that a click command is to use. `arguments` are for an SDK client."""
 
     controllers: tuple[str, ...]
     timeout_s: float
@@ -143,9 +143,9 @@ def context_session(session: Session, name: str) -> Session:
 
 
 def client_arguments(access: Access, context: str = "") -> dict[str, Any]:
-    """Read the files, prompt for a missing password, and return an `SdkConnector`'s arguments. Raise UsageError."""
+    """Read the files, prompt for a missing password, and return the arguments for an SDK client. Raise UsageError."""
     ssl, access.tls = client_tls(*access.tls)
-    arguments = {"ssl": ssl, "insecure": access.insecure, "withheld": access.withheld}
+    arguments = {"ssl": ssl, "insecure": access.insecure}
     if access.user is None and access.cluster_key is None:
         return arguments
     from raftkv.protocol.credentials import ClusterKey, Password

@@ -313,7 +313,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
         )
-    connector = SdkConnector(**client_arguments(access, context) if needs_cluster else {})
+    connector = SdkConnector(withheld=access.withheld, **client_arguments(access, context) if needs_cluster else {})
     cert, _, ca = access.tls
     settings = Settings(
         program,

@@ -481,7 +481,16 @@ class Controllers:
 
     async def _ask_one(self, call: Call, address: str, request: Request) -> Any:
         parse_address(address)
+        try:
+            return await self._request_at(call, address, request)
+        except HandshakeRefused as error:
+            error.withheld = self._cluster.pool.withheld
+            raise
+
+    async def _request_at(self, call: Call, address: str, request: Request) -> Any:
         channel = await self._cluster.pool.get(address, timeout_s=call.timeout_s)
+        if call.has_hashes:
+            channel.check_secrecy()
         left_s = call.deadline - asyncio.get_running_loop().time()
         try:
             return await channel.request(*encode(request), timeout_s=max(left_s, 0.001))

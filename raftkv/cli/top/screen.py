@@ -62,11 +62,11 @@ def top(**options: Any) -> int:
     create none. READS/S and WRITES/S count keys, and the bars compare their sum. RTT MS is a daemon's response time. A
     daemon that does not respond within a second is shown as down.
     """
-    controllers, timeout_s, _, arguments, _ = click_target()
+    controllers, timeout_s, access, arguments, _ = click_target()
     view = View(sort=options["sort"], interval_s=options["interval"])
 
     async def run() -> Result:
-        async with SdkConnector(**arguments).controllers(controllers, timeout_s) as client:
+        async with SdkConnector(withheld=access.withheld, **arguments).controllers(controllers, timeout_s) as client:
             return await monitor(client, controllers, timeout_s, view)
 
     try:

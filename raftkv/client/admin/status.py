@@ -60,7 +60,9 @@ class Poller:
             try:
                 return await self.poll_one(address)
             except (NotAuthenticated, Denied) as error:
-                self.refusals[address] = type(error)(f"{error.reason} (at {address})")
+                refusal = self.refusals[address] = type(error)(f"{error.reason} (at {address})")
+                if isinstance(refusal, HandshakeRefused) and isinstance(error, HandshakeRefused):
+                    refusal.withheld = error.withheld
                 return None
 
         wanted = tuple(addresses)

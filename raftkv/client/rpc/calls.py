@@ -242,7 +242,7 @@ class Caller:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
                 channel.check_server(replicas.role, replicas.gid)
                 if call.has_hashes:
-                    channel.check_secrecy("the hash of a secret")
+                    channel.check_secrecy()
                 verb, body = encode(request(route) if callable(request) else request, route.config_num)
                 if relayed:
                     verb, body = in_relay(verb, body)

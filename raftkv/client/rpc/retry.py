@@ -163,7 +163,7 @@ class Call:
         self.timeout_s = timeout_s if self.task_deadline is None else bounded_s(timeout_s, now)
         self.deadline = now + self.timeout_s
         self.has_hashes = False
-        """Whether the request contains hashes of secrets."""
+        """Whether the request or its reply contains hashes of secrets."""
         self.unknown = False
         self.in_flight = False
         self.first: FirstAttempt | None = None

@@ -167,7 +167,7 @@ class Channel:
             self.misdirected()
             raise WrongPeer(f"{self.address} is {hello}, not {expected}; check the addresses")
 
-    def check_secrecy(self, what: str) -> None:
+    def check_secrecy(self, what: str = "the hashes of secrets") -> None:
         """Raise TlsRequired if `what`, a secret or its hash, would leave this machine unencrypted on this connection.
 
         The socket's peer address decides, because a host name may resolve to anything.

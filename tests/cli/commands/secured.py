@@ -41,7 +41,8 @@ async def command(
 ) -> Ran:
     """Run a one-shot command, and interrupt it after `ctrl_c_s`."""
     table, out = command_table(f"raftkv-{program}"), io.BytesIO()
-    session = Session(Settings(table.program, tuple(controllers)), SdkConnector(**login))
+    settings = Settings(table.program, tuple(controllers), insecure=login.get("insecure"))
+    session = Session(settings, SdkConnector(**login))
     call = parse(table, split_words(line.encode()), environment={}).call()
     with redirect_stderr(io.StringIO()) as err:
         task = asyncio.ensure_future(run_one(session, Printer("plain", out), call))

@@ -17,6 +17,7 @@ from raftkv.backup.clocks import Clock, Ttls, floor_of, read_clock
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory, read_manifest
 from raftkv.backup.errors import BackupError
+from raftkv.backup.exposure import open_listener
 from raftkv.backup.instant import check_floor
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
@@ -65,23 +66,35 @@ SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the co
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
 AT_NEEDS_A_PLACE = "Restore: --at selects among the backups in a directory or bucket; it can't be used with one backup"
+HAD_AUTHENTICATION = "the cluster had authentication; restoring into one that is open to the network needs --insecure"
 SOME_USERS_RESTORED = "some users may have been restored; it is safe to run the command again"
 
 
 class _Source(NamedTuple):
-    """A backup whose manifest has been read. `load` puts its files into `directory` if need be, and verifies them."""
+    """A backup whose manifest has been read. `load` puts its files into `directory` if need be, and verifies them.
+
+    `open_at` is where the target serves anonymous clients beyond loopback, unless the user has accepted that.
+    """
 
     manifest: Manifest
     directory: Directory
     load: Callable[[Advance], Awaitable[None]]
     cleanup: AsyncExitStack
     is_stream: bool = False
+    open_at: str = ""
 
     async def open(self) -> Contents:
-        """Verify all files against the manifest, and open them."""
+        """Verify all files against the manifest, and open them. Raise BackupError if they must not be restored."""
         with byte_progress("Reading", self.manifest.size_bytes) as advance:
             await self.load(advance)
-        return self.cleanup.enter_context(self.directory.contents(self.manifest))
+        contents = self.cleanup.enter_context(self.directory.contents(self.manifest))
+        if self.open_at and contents.had_authentication:
+            raise BackupError(
+                f"the backup is of a cluster with authentication, but this cluster serves anonymous clients on "
+                f"{self.open_at}, and nothing was changed: secure it first (see `raftkv manual security`), or use "
+                "--insecure"
+            )
+        return contents
 
 
 async def restore(session: Session, call: Call) -> Result:
@@ -107,7 +120,7 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
             if not call.options.get("only_users"):
                 _check_shards(session, call, source.manifest)
             if call.options.get("check"):
-                return await _check(await source.open(), call)
+                return await _check(session, call, await source.open())
             if call.options.get("users") or call.options.get("only_users"):
                 await _check_may_add_users(session, call)
             if call.options.get("only_users"):
@@ -118,6 +131,9 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
                 return Done(
                     {"summary": f"{summary} as of {source.manifest.made}", "made": source.manifest.made, **users}
                 )
+            if not session.settings.insecure:
+                async with session.own_backup_client(call.options) as client:
+                    source = source._replace(open_at=await open_listener(client))
             if call.options.keys() & SELECTORS:
                 return await _restore_selected(session, call, await source.open(), advise, emit)
             if emit:
@@ -199,9 +215,11 @@ def _scratch(cleanup: AsyncExitStack, manifest: Manifest, purpose: str) -> Direc
     return directory
 
 
-async def _check(contents: Contents, call: Call) -> Result:
+async def _check(session: Session, call: Call, contents: Contents) -> Result:
     manifest = contents.manifest
     check_found(call, contents)
+    if contents.had_authentication:
+        note(f"{session.settings.program}: {call}: {HAD_AUTHENTICATION}")
     keys, expiring, size_bytes = await count_contents(contents, Selection.of(call).pairs(contents))
     summary = (
         f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
@@ -236,8 +254,8 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
         is_closed, clock = await check_begin(client, manifest.id), await read_clock(client)
         ttls = _ttls(call, manifest, clock)
         # A directory or bucket is verified first, so that a damaged one changes nothing. A stream may take hours to
-        # read, so the cluster is closed to clients first.
-        verified = None if source.is_stream else await source.open()
+        # read, so the cluster is closed to clients first, unless the contents decide whether to restore at all.
+        verified = None if source.is_stream and not source.open_at else await source.open()
         if verified and not is_closed and (rules := saved_rules(verified)):
             await check_target(client, session.kv(call.options))
             await set_rules_again(session, call, rules)  # closed shards accept none, but keep those they have
@@ -311,7 +329,7 @@ def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
 async def _check_may_add_users(session: Session, call: Call) -> None:
     async with session.own_backup_client(call.options) as client:
         check_floor(await client.standing())
-        await client.users()  # raises unless the client is an admin
+        await client.check_may_add_users()
 
 
 async def _restore_users(session: Session, call: Call, contents: Contents) -> tuple[str, dict[str, int]]:

@@ -210,7 +210,8 @@ RESTORE = Command(
     "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
     "interrupted restore.\n"
     "Users are restored only on request, because a backup may hold secrets that were revoked since. Existing users\n"
-    "and the authentication mode never change.",
+    "and the authentication mode never change. If the backup's cluster had authentication, a restore into one that\n"
+    "serves anonymous clients beyond loopback needs --insecure.",
     (
         "Restore /backups/kv",
         "Restore /backups/kv --users",

@@ -1,0 +1,1 @@
+"""Where clients send secrets, and where they restore protected data."""
