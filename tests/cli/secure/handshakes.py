@@ -10,10 +10,10 @@ from typing import Any
 from raftkv.protocol.tls import client_context, server_context
 
 
-def handshake(client: Path, server: Path, host: str, names: str = "tls.pem tls.key ca.pem") -> dict[str, Any]:
+def handshake(client: Path, server: Path, host: str) -> dict[str, Any]:
     """Return the client's certificate as the server sees it. Raise ssl.SSLError."""
     dialling, accepting = (
-        make(*(str(folder / name) for name in names.split()))
+        make(*(str(folder / name) for name in ("tls.pem", "tls.key", "ca.pem")))
         for make, folder in ((client_context, client), (server_context, server))
     )
     for context in (dialling, accepting):
