@@ -69,9 +69,10 @@ def connect(
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
-    arguments, withheld = _arguments(
+    arguments = _arguments(
         target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key, insecure=insecure
     )
+    withheld = arguments.pop("withheld")
     client = SyncRaftKV(**arguments, trace_keys=trace_keys)
     if target is None:
         untargeted.add(client._kv._cluster)
@@ -92,9 +93,10 @@ def connect_async(
     trace_keys: bool = False,
 ) -> RaftKV:
     """Like `connect`, but return an asyncio client. Await it, or use `async with raftkv.connect_async() as kv:`."""
-    arguments, withheld = _arguments(
+    arguments = _arguments(
         target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key, insecure=insecure
     )
+    withheld = arguments.pop("withheld")
     client = RaftKV(**arguments, trace_keys=trace_keys)
     if target is None:
         untargeted.add(client._cluster)
@@ -108,8 +110,8 @@ def _arguments(
     ssl: ssl.SSLContext | None,
     reads: str | None,
     **credentials: Any,
-) -> tuple[dict[str, Any], str]:
-    """Return a client's arguments, and `Access.withheld`."""
+) -> dict[str, Any]:
+    """Return a client's arguments, with `Access.withheld` among them."""
     try:
         given, ambient = ({}, _ambient()) if target is None else (_parse_target(target), [])
         settings = ChainMap(given, *ambient)
@@ -143,7 +145,8 @@ def _arguments(
         "password": rotatable(access.password, access.password_file),
         "cluster_key": access.cluster_key,
         "insecure": access.insecure,
-    }, access.withheld
+        "withheld": access.withheld,
+    }
 
 
 def _ambient() -> list[dict[str, Any]]:

@@ -87,7 +87,9 @@ PROD = ("prod:1", "prod:2"), 3, "app", "secret-of-app"
         ("", {**FOREIGN, "CONTEXT": "open"}, (("open:1",), 7, None, None)),
         ("", {"CONTEXT": "prod", "TIMEOUT": "9"}, (PROD[0], 9, *PROD[2:])),
         ("--context=prod --controllers prod:2", {}, (("prod:2",), *PROD[1:])),
-        ("--controllers other:1", {"CONTEXT": "prod"}, (("other:1",), 7, "top", "secret-of-top")),
+        ("--controllers other:1", {"CONTEXT": "prod"}, (("other:1",), 7, None, None)),
+        ("--controllers top:1", {"CONTEXT": "prod"}, (("top:1",), 7, "top", "secret-of-top")),
+        ("--context=prod --controllers other:1", {}, (("other:1",), 3, None, None)),
     ],
 )
 def test_precedence(client, arguments, variables, expected, monkeypatch):
