@@ -40,7 +40,7 @@ class Login:
     async def check(self) -> None:
         """Raise an error unless the caller may use `kv`. Call it for each request, and each part of a stream.
 
-        The mode is read after the login, because without authentication a starting daemon accepts any secret briefly.
+        The mode is read after the login, because without authentication a starting 0.6.0 accepts any secret briefly.
         """
         follower, is_new = self._follower, not self._is_accepted
         if is_new:

@@ -207,9 +207,10 @@ class Logins:
         """Whether this connection's requests are refused if they lack a permission.
 
         With `--tls-clients optional` a secret replaces the certificate, so one of the two is needed in any mode. After
-        that, the mode decides.
+        that, the mode decides. A secret that may be wrong gives no access in any mode: an HTTP gateway presents its
+        certificate along with each caller's secret.
         """
-        if self.is_on:
+        if self.is_on or (login.name and login.user is None):
             return True
         return login.user is None and login.certificate is None and self._options.needs_secret_or_certificate
 

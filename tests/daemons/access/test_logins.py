@@ -159,6 +159,18 @@ def test_a_restarted_replica_serves_no_user_until_it_has_caught_up() -> None:
         assert channel.closed
 
 
+def test_a_restarted_replica_serves_no_wrong_secret_while_authentication_is_off() -> None:
+    with SecureRig("off") as rig:
+        follower = rig.follower(rig.group)
+        rig.cut([follower.host], rig.group.hosts)
+        rig.restart_with(follower)
+        channel = rig.open(follower, Password("made-up", "secret"))
+        assert "has not confirmed its user table" in str(rig.ask(channel, GET))
+        rig.heal()
+        rig.wait_ready()
+        assert channel.closed
+
+
 def test_data_is_served_without_the_controllers_after_a_restart() -> None:
     with SecureRig(servers=1) as rig:
         user, (process,) = rig.user("app", "read"), rig.servers
