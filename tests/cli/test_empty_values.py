@@ -62,6 +62,7 @@ STUBBED = (
 HARMLESS = {
     "the empty key and the empty value are ordinary data": r"(put|append|incr|delete|cas|keep|edit) .*: argument \w",
     "this selects neither keys nor a cluster": r".*: (RAFTKV_(OUTPUT|TIMEOUT|KEEP_GOING|PIPELINE)|--zone|--notify-.*)",
+    "an empty switch counts as unset, and turns nothing on": r".*: RAFTKV_INSECURE",
 }
 DATA = dict.fromkeys((b"a", b"p:1", b"p:2"), b"1")
 PROGRAMS = {row.path: row for row in catalogue.programs()}
