@@ -127,7 +127,7 @@ class Users:
     def load(self, step):
         """Check a native and a Redis load during the block: no request fails, and no write is lost, now or earlier."""
         self._loads += 1
-        name, inside, began_s = f"-{self._loads}-", self.cluster.inside(self.pod), time.monotonic()
+        name, inside, began_s = f"-{self.pod}-{self._loads}-", self.cluster.inside(self.pod), time.monotonic()
         program = (Path(__file__).parent / "redis_client.py").read_text()
         command = [*inside, "python", "-c", program, f"raftkv-redis.{self.cluster.namespace}.svc", f"redis{name}"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as redis:
