@@ -9,8 +9,8 @@ import pytest
 import raftkv
 from raftkv.protocol.credentials import new_secret
 from tests.cli.clusters import run
+from tests.http.callers import assert_refuses_all, last_code, user
 from tests.http.gateway import Gateway, basic
-from tests.http.test_security import assert_refuses_all, last_code, user
 from tests.ports import free_port
 from tests.protocol.certificates import Authority
 from tests.system.cluster import Cluster, running

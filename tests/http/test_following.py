@@ -4,8 +4,8 @@ from contextlib import ExitStack
 
 import raftkv
 from raftkv.protocol.credentials import new_secret
+from tests.http.callers import user
 from tests.http.gateway import Gateway
-from tests.http.test_security import user
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
 from tests.waiting import HANG_S, wait_until

@@ -7,26 +7,13 @@ from contextlib import ExitStack
 import pytest
 
 import raftkv
-from raftkv.http.operations import OPERATIONS
 from raftkv.protocol.credentials import new_secret
 from tests.cli.clusters import local_up
+from tests.http.callers import REFUSED, assert_refuses_all, last_code, user
 from tests.http.gateway import Gateway, basic
 from tests.protocol.certificates import Authority
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, sockets_of, wait_until
-
-REFUSED = (401, "not_authenticated")
-
-
-def assert_refuses_all(gateway, headers=None, problem=REFUSED):
-    for each in OPERATIONS:
-        reply = gateway.ask(each.method, each.path + "/key" * each.has_key, None, headers)
-        assert reply.problem == problem, each
-        assert reply.headers["www-authenticate"] == ('Basic realm="raftkv"' if problem == REFUSED else None)
-
-
-def last_code(events):
-    return [each["problem"]["code"] for each in events if each["event"] != "started" and each["event"] != "progress"]
 
 
 @pytest.fixture(scope="module")
@@ -41,13 +28,6 @@ def admin(secure):
     tls, secret = raftkv.client_context(None, None, files / "ca.pem"), (files / "admin.secret").read_text()
     with raftkv.SyncControllers(secure.controllers, ssl=tls, user="admin", password=secret, timeout_s=HANG_S) as client:
         yield client
-
-
-def user(admin, name):
-    secret = admin.new_secret(name).secret
-    admin.allow(name, "read,write", f"{name}/")
-    admin.confirm_users()
-    return basic(name, secret)
 
 
 @pytest.mark.parametrize("source", ["local admin", "variables", "cluster key", "settings file", "context"])

@@ -167,8 +167,7 @@ def test_a_restarted_replica_serves_no_wrong_secret_while_authentication_is_off(
         channel = rig.open(follower, Password("made-up", "secret"))
         assert "has not confirmed its user table" in str(rig.ask(channel, GET))
         rig.heal()
-        rig.wait_ready()
-        assert channel.closed
+        rig.wait_until(lambda: channel.closed, "the end of the connection")
 
 
 def test_data_is_served_without_the_controllers_after_a_restart() -> None:
