@@ -18,6 +18,7 @@ import pytest
 
 CLONE_NEWNET = 0x4000_0000
 SUBNET = "10.69.0"
+SUBNET6 = "fd69::"
 _SWITCH = f"""\
 link set lo up
 link add name main up type bridge
@@ -42,6 +43,13 @@ class Network:
                 _ip(f"link set lo up\nlink set eth0 up\naddress add {host}/24 dev eth0")
         self.connect(self.hosts)
 
+    def add_ipv6(self) -> None:
+        """Give each machine the address `ipv6_of(host)`, too."""
+        _ip(f"address add {SUBNET6}254/64 dev main nodad")
+        for host in self.hosts:
+            with self.on(host):
+                _ip(f"address add {ipv6_of(host)}/64 dev eth0 nodad")
+
     def on(self, host: str):
         """Return a context in which the calling thread starts its processes on this machine."""
         return _entered(self._namespaces[host])
@@ -62,12 +70,17 @@ class Network:
 
 @contextmanager
 def private_network(machines: int) -> Iterator[Network]:
-    """Skip the test where network namespaces are not permitted."""
+    """Skip the test where network namespaces are not permitted, or fail it with RAFTKV_NAMESPACES=required."""
     probe = ["unshare", "--net", "ip", "link", "add", "name", "probe", "type", "veth"]
     if sys.platform != "linux" or not shutil.which("unshare") or subprocess.run(probe, capture_output=True).returncode:
-        pytest.skip("network namespaces need Linux, root and iproute2")
+        is_required = os.environ.get("RAFTKV_NAMESPACES") == "required"
+        (pytest.fail if is_required else pytest.skip)("network namespaces need Linux, root and iproute2")
     with ExitStack() as stack:
         yield Network(stack, machines)
+
+
+def ipv6_of(host: str) -> str:
+    return SUBNET6 + host.rpartition(".")[2]
 
 
 def _port(host: str) -> str:
