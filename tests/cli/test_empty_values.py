@@ -40,7 +40,8 @@ VALID = {
         f"node --listen {NOBODY} --join {NOBODY} --data-dir d", f"controller {DAEMON}",
         f"shardkv --gid 1 {DAEMON} --controllers {NOBODY}", f"coordinator {DAEMON} --controllers {NOBODY}",
         "local up", "local down --wipe", "local add 1/3", "local remove 1/2", "local kill 1/0", "local pause 1/0",
-        "local resume 1/0", "local start 1/0", "secure pki --hosts a", "salvage d --to new", "bench",
+        "local resume 1/0", "local start 1/0", "secure pki --hosts a", "setup a.setup", "salvage d --to new",
+        "bench",
     ],
 }  # fmt: skip
 """Valid lines with all their arguments. Each row changes one word of such a line, or adds an option."""

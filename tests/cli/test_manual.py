@@ -248,17 +248,22 @@ def test_three_machines(tmp_path: Path) -> None:
     """The commands of three machines, on three addresses of the loopback network."""
     if not Path("/proc/sys/net/ipv4").exists():
         pytest.skip("only Linux has all of 127.0.0.0/8")
-    _, daemons, client = [block.text for block in blocks(PATHS["hand-started"], "sh", "Start on several machines")]
+    daemons, client = [block.text for block in blocks(PATHS["hand-started"], "sh", "Start on several machines")]
     network = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
     environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
+    environment["XDG_CONFIG_HOME"] = str(tmp_path)
+    (install,) = blocks(PATHS["hand-started"], "sh", "Install")
+    ssh = f'cd {tmp_path}; ssh() {{ raftkv "${{@:3}}" --dir "etc${{1##*.}}"; }}\n'
+    until_it_works(ssh + install.text.replace("10.0.0.", network), environment)
+    daemons = daemons.replace("/etc/raftkv", f"{tmp_path}/etc$me").replace("/opt/raftkv/bin", str(BIN))
     lines = daemons.replace("\\\n", " ").replace("10.0.0.", network).splitlines()
-    settings = [line for line in lines if not line.startswith("raftkv ")]
+    settings = [line for line in lines if not line.startswith(("raftkv ", "me="))]
     started: list[subprocess.Popen[bytes]] = []
     try:
         for me in (1, 2, 3):
             for command in (line for line in lines if line.startswith("raftkv ")):
                 command = command.replace("/var/lib/raftkv", str(tmp_path / str(me)))
-                script = "\n".join([*settings, f"me={me}", f"exec {command}"])
+                script = "\n".join([f"me={me}", *settings, f"exec {command}"])
                 with (tmp_path / f"{me}.log").open("ab") as log:
                     started.append(subprocess.Popen(["bash", "-c", script], env=environment, stdout=log, stderr=log))
         assert len(started) == 9

@@ -40,7 +40,7 @@ def test_every_cited_page_and_section_opens(printed) -> None:
     texts = [re.sub(r'"\s+f?"', "", file.read_text(encoding="utf-8")) for file in files if file.is_file()]
     citation = r"(?<=raftkv manual )\w[\w/#@.-]*|\b(?:docs/[\w/-]+\.md|deploy/systemd/\w[\w@.-]*)(?:#[\w-]+)?"
     cited = {page for text in texts for page in re.findall(citation, text)}
-    assert {"recovery", "integrity", "collections#backlogs", "systemd/secure-reload.conf"} <= cited
+    assert {"recovery", "integrity", "collections#backlogs", "nodes#set-up"} <= cited
     for page in cited:
         assert printed(page), page
 
@@ -126,7 +126,7 @@ def test_search_without_a_match_exits_1() -> None:
 
 def test_rendered_links_name_the_command_that_opens_them(printed) -> None:
     text = " ".join(printed("nodes#set-up", "-o", "table").split())
-    assert "the secure setup (raftkv manual certificates#secure-setup-with-systemd)" in text
+    assert "renew the certificates (raftkv manual certificates#renew-a-certificate)" in text
     assert "(raftkv manual nodes#more-replicas)" in text
 
 

@@ -68,8 +68,8 @@ ASKED_ONCE = {"--wipe", "--chart", "--cleanup", "--tail", "--follow", "--version
 def test_every_option_of_raftkv_has_a_variable_or_is_asked_of_one_command_only() -> None:
     for row in ROWS.values():
         program, _, command = row.path.partition(" ")
-        if program != "raftkv" or command in ("sim", "check", "secure", "salvage", "manual"):
-            continue  # those of the tables are tested with them; these five run no cluster
+        if program != "raftkv" or command in ("sim", "check", "secure", "setup", "salvage", "manual"):
+            continue  # those of the tables are tested with them; these six read no variables
         for option in row.options:
             assert option.variable.startswith("RAFTKV_") or option.names[-1] in ASKED_ONCE, (row.path, option.names)
 

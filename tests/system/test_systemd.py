@@ -12,13 +12,14 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.secure.directory import INSTALLED, daemon_settings
+from raftkv.cli.secure.service import PROGRAM
 from raftkv.daemons.node.children import KILL_AFTER_S
 from raftkv.daemons.process import STOP_S_MAX
 from raftkv.protocol.transport.descriptors import WANTED
@@ -33,9 +34,10 @@ FOLDER = ROOT / "deploy" / "systemd"
 UNIT = FOLDER / "raftkv@.service"
 NODE_UNIT = FOLDER / "raftkv-node.service"
 DROP_IN = FOLDER / "secure.conf"
-PROGRAM = "/opt/raftkv/bin/raftkv"
+PAGE = "docs/operating/hand-started.md"
 NETWORK = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
 """Stands for 10.0.0.: other tests have other addresses of the loopback network."""
+ShellFor = Callable[[str], tuple[str, dict[str, str]]]
 
 
 def settings(name: str, file: Path = UNIT) -> list[str]:
@@ -119,12 +121,11 @@ class Service:
         folder: Path,
         machine: int,
         name: str,
-        network: str = NETWORK,
         credentials: Path | None = None,
         enabled: tuple[str, ...] = (),
     ) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        address = f"raftkv-test-{network}{machine}-{name}"
+        address = f"raftkv-test-{NETWORK}{machine}-{name}"
         self._socket.bind(f"\0{address}")
         self._socket.settimeout(HANG_S)
         variables = {"NOTIFY_SOCKET": f"@{address}"}
@@ -141,7 +142,7 @@ class Service:
         for line in assigned:
             if line and not line.startswith("#"):
                 variable, _, value = line.partition("=")
-                variables[variable] = value.replace("%S", str(folder)).replace("%i", name).replace("10.0.0.", network)
+                variables[variable] = value.replace("%S", str(folder)).replace("%i", name).replace("10.0.0.", NETWORK)
         (command,) = settings("ExecStart", unit)
         words = [re.sub(r"\$\{?(\w+)\}?", lambda found: variables[found[1]], word) for word in command.split()]
         assert words[0] == PROGRAM
@@ -201,68 +202,32 @@ def test_node_starts_with_all_example_settings(tmp_path: Path) -> None:
         assert service.stop() == 0
 
 
-@pytest.mark.release
-def test_three_secure_nodes_follow_the_steps_that_raftkv_secure_prints(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def shell_for(tmp_path_factory: pytest.TempPathFactory) -> ShellFor:
+    """Installs the credentials as the page does, on machines whose /etc/raftkv is the folder ./HOST.
+
+    Returns a function that gives a script the page's context, and an environment on the administrator's machine.
+    """
     need_loopback()
-    network = f"{NETWORK}2"
-    hosts = [f"{network}{machine}" for machine in (1, 2, 3)]
-    environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
-
-    def typed(line: str) -> str:
-        return until_it_works(f"cd {tmp_path}; {line}", environment)
-
-    steps = typed(f"raftkv secure pki --hosts {','.join(hosts)}").partition("\n  3. ")[2]
-    source, export, *commands = re.findall(r"(?m)^ {7}(.+)", steps)
-    export = f"{source}; {export.replace('HOST:PORT,…', ','.join(f'{host}:7000' for host in hosts))}"
-    folders = [tmp_path / "pki" / "hosts" / host for host in hosts]
-    started = [Service(tmp_path / f"disk{n}", n, "node", network, folder) for n, folder in enumerate(folders, 1)]
-    try:
-        assert [service.hear()["READY"] for service in started] == ["1"] * 3
-        for command in commands:
-            typed(f"{export}; {command}")
-        client = f"{export}; unset RAFTKV_CLUSTER_KEY"
-        assert typed(f"{client}; raftkv-kv --user admin --password-file admin.secret put k v") == "OK\n"
-        assert typed(f"{client}; raftkv-kv get k; echo $?") == "1\n"
-        while started[0].hear()["STATUS"] != "ready":
-            pass
-    finally:
-        assert [service.stop() for service in started] == [0] * 3
+    home = tmp_path_factory.mktemp("administrator")
+    environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}", XDG_CONFIG_HOME=str(home))
+    ssh = 'ssh() { raftkv "${@:3}" --dir "${1#root@}"; }\n'
+    install = (ssh + script_with("raftkv secure", PAGE, "Install")).replace("10.0.0.", NETWORK)
+    subprocess.run(["bash", "-ec", install], env=environment, cwd=home, check=True, timeout=HANG_S)
+    export = script_with("raftkv-ctl join", PAGE, "With systemd").splitlines()[0]
+    assert export.startswith("export ")
+    return lambda script: (f"cd {home}; {export}\n{script}".replace("10.0.0.", NETWORK), environment)
 
 
-@pytest.mark.release
-def test_three_secure_machines_as_the_page_sets_them_up(tmp_path: Path) -> None:
-    need_loopback()
-    network, page = f"{NETWORK}1", ("docs/operating/certificates.md", "With TLS and authentication")
-    environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
-
-    def typed(line: str) -> str:
-        return until_it_works(f"cd {tmp_path}; {line}".replace("10.0.0.", network), environment)
-
-    typed(script_with("scp", *page).splitlines()[0])
-    export, *commands = script_with("admin.env", *page).splitlines()
-    folders = {machine: tmp_path / f"pki/hosts/{network}{machine}" for machine in (1, 2, 3)}
-    started = [
-        Service(folder, machine, name, network, credentials=folder)
-        for machine, folder in folders.items()
-        for name in ("controller", "group1")
-    ]
-    try:
-        host = f"set -a; . <(sed s,{INSTALLED},pki/hosts/10.0.0.1, pki/hosts/10.0.0.1/daemon.env)"
-        assert "replica 1 of group 1" in typed(f"{host}; raftkv health --listen 10.0.0.1:7100")  # before the join
-        for command in commands:
-            typed(f"{export}; {command}")
-        client = f"{export}; unset RAFTKV_CLUSTER_KEY"
-        assert typed(f"{client}; raftkv-kv --user admin --password-file admin.secret put k v") == "OK\n"
-        assert typed(f"{client}; raftkv-kv get k; echo $?") == "1\n"
-    finally:
-        assert [service.stop() for service in started] == [0] * 6
+def credentials_of(machine: int, shell_for: ShellFor) -> Path:
+    return Path(shell_for("")[1]["XDG_CONFIG_HOME"], f"{NETWORK}{machine}", INSTALLED.name)
 
 
 @pytest.fixture(scope="module")
-def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[int, str], Service]]:
+def services(tmp_path_factory: pytest.TempPathFactory, shell_for: ShellFor) -> Iterator[dict[tuple[int, str], Service]]:
     """The services that the page starts on three machines, by machine and name."""
     need_loopback()
-    install = script_with("enable --now", "docs/operating/hand-started.md", "With systemd")
+    install = script_with("enable --now", PAGE, "With systemd")
     names = re.findall(r"raftkv@(\w+)", install.split("enable --now")[1])
     assert sorted(names) == ["controller", "coordinator", "group1"]
     started: dict[tuple[int, str], Service] = {}
@@ -270,52 +235,48 @@ def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[in
         for machine in (1, 2, 3):
             folder = tmp_path_factory.mktemp(f"machine{machine}")
             for name in names:
-                started[machine, name] = Service(folder, machine, name)
+                started[machine, name] = Service(folder, machine, name, credentials_of(machine, shell_for))
         yield started
     finally:
         ended = [service.stop() for service in started.values()]
     assert ended == [0] * 9
 
 
-def shell_for(script: str) -> tuple[str, dict[str, str]]:
-    """A script with the page's variables in front, and the environment for it, as on one of the machines."""
-    export = script_with("raftkv-ctl join", "docs/operating/hand-started.md", "With systemd").splitlines()[0]
-    assert export.startswith("export ")
-    environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
-    return f"{export}\n{script}".replace("10.0.0.", NETWORK), environment
-
-
-def type_in(script: str) -> str:
-    """What a command prints at last, as its user would type it on one of the machines."""
+def type_in(script: str, shell_for: ShellFor) -> str:
+    """What a command prints at last, as the administrator would type it."""
     return until_it_works(*shell_for(script)).splitlines()[-1]
 
 
 @pytest.mark.long
-def test_three_machines_as_the_page_sets_them_up(services: dict[tuple[int, str], Service]) -> None:
+def test_three_machines_as_the_page_sets_them_up(services: dict[tuple[int, str], Service], shell_for: ShellFor) -> None:
     for service in services.values():
         assert service.hear()["READY"] == "1"
-    _, *commands = script_with("raftkv-ctl join", "docs/operating/hand-started.md", "With systemd").splitlines()
-    assert [type_in(command) for command in commands] == ["OK", "healthy", "OK"]
+    _, *commands = script_with("raftkv-ctl join", PAGE, "With systemd").splitlines()
+    assert [type_in(command, shell_for) for command in commands] == ["OK", "healthy", "OK"]
+    anonymous = "raftkv-kv --controllers 10.0.0.1:7000 --tls-ca pki/ca.pem get greeting"
+    assert type_in(f"RAFTKV_CONFIG= {anonymous}; echo $?", shell_for) == "1"
+    host = "unset RAFTKV_CONTEXT; set -a; . 10.0.0.1/secure/daemon.env"
+    assert "replica 1 of group 1" in until_it_works(*shell_for(f"{host}; raftkv health --listen 10.0.0.1:7100"))
 
 
 @pytest.mark.long
-def test_a_lost_disk(services: dict[tuple[int, str], Service]) -> None:
+def test_a_lost_disk(services: dict[tuple[int, str], Service], shell_for: ShellFor) -> None:
     lost = services[2, "group1"]
     assert lost.stop() == 0
     shutil.rmtree(lost.folder / "raftkv" / "group1")
-    services[2, "group1"] = again = Service(lost.folder, 2, "group1")
+    services[2, "group1"] = again = Service(lost.folder, 2, "group1", credentials_of(2, shell_for))
     while "`raftkv-ctl replace 1/2" not in again.hear()["STATUS"]:
         pass
-    assert type_in("raftkv-ctl replace 1/2") == "OK"
-    assert type_in("raftkv-ctl status") == "healthy"
+    assert type_in("raftkv-ctl replace 1/2", shell_for) == "OK"
+    assert type_in("raftkv-ctl status", shell_for) == "healthy"
     while again.hear()["STATUS"] != "ready":
         pass
 
 
 @pytest.mark.release
-def test_a_rolling_upgrade_of_one_machine(services: dict[tuple[int, str], Service]) -> None:
+def test_a_rolling_upgrade_of_one_machine(services: dict[tuple[int, str], Service], shell_for: ShellFor) -> None:
     systemctl = 'systemctl() { echo "systemctl $*"; read -r; }\n'
-    upgrade = script_with("systemctl stop", "docs/operating/hand-started.md", "With systemd")
+    upgrade = script_with("systemctl stop", PAGE, "With systemd")
     upgrade = upgrade.replace("/opt/raftkv/bin/pip", "echo pip")
     script, environment = shell_for(systemctl + upgrade)
     restarted, previous = [], ""
@@ -335,7 +296,7 @@ def test_a_rolling_upgrade_of_one_machine(services: dict[tuple[int, str], Servic
                 elif line.startswith("systemctl start"):
                     assert previous.startswith("pip install")
                     for name in names:
-                        services[3, name] = Service(services[3, name].folder, 3, name)
+                        services[3, name] = Service(services[3, name].folder, 3, name, credentials_of(3, shell_for))
                         assert services[3, name].hear()["READY"] == "1"
                     restarted += names
                 if line.startswith("systemctl"):

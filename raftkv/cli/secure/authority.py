@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import ipaddress
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -104,6 +105,16 @@ def names_in(pem: bytes, *, is_client: bool) -> tuple[str, ...]:
 
 def expiry_of(pem: bytes) -> datetime:
     return x509.load_pem_x509_certificate(pem).not_valid_after_utc
+
+
+def is_trusted(pem: bytes, cas: bytes) -> bool:
+    """Return whether one of the CAs has signed the certificate, whatever its dates. Raise ValueError."""
+    certificate = x509.load_pem_x509_certificate(pem)
+    for ca in x509.load_pem_x509_certificates(cas):
+        with suppress(ValueError, TypeError, InvalidSignature):
+            certificate.verify_directly_issued_by(ca)
+            return True
+    return False
 
 
 def _builder(

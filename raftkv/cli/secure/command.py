@@ -11,9 +11,14 @@ import click
 
 from raftkv.cli import interrupts
 from raftkv.cli.secure import directory as layout
+from raftkv.cli.secure import host_files
+from raftkv.cli.secure.context import Context
 from raftkv.cli.secure.names import Host, parse_hosts, parse_users
+from raftkv.cli.secure.service import PROGRAM
 from raftkv.cli.written_path import WrittenPath
+from raftkv.protocol.addresses import split_address
 from raftkv.protocol.durations import DAY_S, parse_duration
+from raftkv.protocol.node_records import NODE_PORTS
 
 DAYS_DEFAULT = 730
 DAYS_MAX = 36_500
@@ -22,38 +27,31 @@ _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 
 _HOST_STEPS = """\
 Next steps:
-  1. Copy each new folder in {dir}/hosts to its host, as {installed}. Copy {dir}/ca.key to no host.
-  2. Start `raftkv node`, or each hand-started daemon, as a user who can read the folder, and with its settings:
-       set -a; . {installed}/daemon.env; set +a
-     With systemd, install the drop-in that `raftkv manual systemd/secure-reload.conf` prints instead, and let the
-     group raftkv read the folder."""
+  1. Install raftkv on each new host, and run `raftkv setup FILE` there as root, with that host's file:
+{setups}
+     For hand-started daemons, add --files-only. Copy {dir}/ca.key to no host."""
 _NEW_CLUSTER_STEPS = """\
-  3. Create the cluster and an administrator, with the cluster key:
-       . {admin_env}
-       export RAFTKV_CONTROLLERS=HOST:PORT,…
+  2. Create the cluster:
+       {select}
        raftkv-ctl init
-       (umask 077; raftkv-ctl secret admin > admin.secret)
-       raftkv-ctl allow admin admin
-     With hand-started daemons, run `raftkv-ctl join …` for each group instead of `init`.
-  4. Give each client {dir}/ca.pem (RAFTKV_TLS_CA), a user (RAFTKV_USER) and its secret (RAFTKV_PASSWORD_FILE).
-These settings create a new cluster with authentication on. An existing cluster also needs `raftkv-ctl auth on`, and
---tls-mode to enable TLS without downtime."""
+  3. Give each client {dir}/ca.pem, and a user with a secret: see `raftkv manual nodes#set-up`.
+If the cluster is already running, follow `raftkv manual security#secure-a-running-cluster` instead."""
 _CLIENT_STEPS = """\
 For each new folder in {dir}/clients:
   1. Let the certificate log in with `raftkv-ctl secret NAME --certificate`, and grant permissions with `allow`.
   2. Give the client the folder: ca.pem is its RAFTKV_TLS_CA, tls.pem RAFTKV_TLS_CERT, and tls.key RAFTKV_TLS_KEY."""
 _RENEWAL_STEPS = """\
 Next steps:
-  1. Copy each folder in {dir} over the files of its host or client.
-  2. Use {admin_env} from now on, and delete {old}. The CA and the cluster key are unchanged, and {dir} has them.
+  1. Run `raftkv setup FILE` on each host with its file in {dir}, and give each client its folder in {dir}/clients.
+  2. Use {dir} from now on, and delete {old}. The CA and the cluster key are unchanged, and {dir} has them.
 {reloading}"""
 _ROTATION_STEPS = """\
-Next steps: in each round, copy the folders over the files of their hosts and clients. Finish a round everywhere, and
-wait 5 s, before you start the next. A client without a certificate needs only the round's ca.pem.
-  1. {dir}/step-1 trusts the old and the new CA and cluster key. Until round 3 is over, use its admin.env.
+Next steps: in each round, run `raftkv setup FILE` on each host, and give each client its folder. Finish a round
+everywhere, and wait 5 s, before you start the next. A client without a certificate needs only the round's ca.pem.
+  1. {dir}/step-1 trusts the old and the new CA and cluster key. Your context and its admin.env work in all rounds.
   2. {dir}/step-2 presents the new certificates.
-  3. {dir} trusts only the new CA and cluster key, within a minute of the copy.
-Then delete {old}, {dir}/step-1 and {dir}/step-2.
+  3. {dir} trusts only the new CA and cluster key, within a minute.
+Then delete {old}, {dir}/step-1 and {dir}/step-2, and run `raftkv secure {dir}` to update your context.
 {reloading}"""
 _RELOADING = """\
 Daemons and clients reload the files, and daemons log that. Restart, one at a time, only those that can't: services
@@ -110,40 +108,74 @@ def _parsed(
 )
 @click.option("--renew", metavar="OLD_DIR", type=_DIRECTORY, help="Reissue all certificates of OLD_DIR into a new DIR.")
 @click.option("--rotate", metavar="OLD_DIR", type=_DIRECTORY, help="Like --renew, with a new CA and a new cluster key.")
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65_536 - NODE_PORTS),
+    help=f"First port of the nodes on these hosts.  [default: that of the first host, or {host_files.PORT_DEFAULT}]",
+)
+@click.option("--context", metavar="NAME", help="Name of the cluster's context in your settings file.  [default: DIR]")
 def secure(
-    directory: Path, hosts: list[Host], clients: list[str], days: int, renew: Path | None, rotate: Path | None
+    *,
+    directory: Path,
+    hosts: list[Host],
+    clients: list[str],
+    days: int,
+    renew: Path | None,
+    rotate: Path | None,
+    port: int | None,
+    context: str | None,
 ) -> None:
-    """Create a CA, certificates, the cluster key and settings, in one folder per host.
+    """Create a cluster's credentials: one file per host, for `raftkv setup`, and a context for you.
 
     \b
-      raftkv secure pki --hosts 10.0.0.1,10.0.0.2,10.0.0.3
+      raftkv secure pki --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --context prod
       raftkv secure pki --hosts db4.example.com+10.0.0.4      add a host that has two names
       raftkv secure pki --clients billing                     add a client certificate
       raftkv secure pki2 --renew pki                          new certificates
       raftkv secure pki2 --rotate pki                         also a new CA and cluster key
 
-    It never overwrites a file: in an existing DIR, it adds only the missing folders. It prints the next steps.
+    It never overwrites a key or a certificate: in an existing DIR, it adds only the missing folders, and then updates
+    the host files and the context. A host's first name is its node's address. It prints the next steps.
     """
     interrupts.raise_once()
     if renew and rotate:
         raise click.UsageError("specify either --renew or --rotate, not both")
+    if context is not None and not (context and context.isprintable()):
+        raise click.UsageError("--context needs a printable name, such as prod")
     old, wanted = renew or rotate, layout.folders_for(hosts, clients)
     is_new = not (directory / layout.CA).exists()
+    if is_new and not (hosts or old):
+        raise click.UsageError("a new directory needs --hosts, such as --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
+    known = host_files.recorded(old or directory)
+    admin = Context(directory, old, context)
     if old is not None:
         issued = layout.succeed(directory, old, wanted, days, rotates=rotate is not None)
         steps = [_ROTATION_STEPS if rotate else _RENEWAL_STEPS]
-    elif hosts or (clients and not is_new):
+    else:
         issued = layout.extend(directory, wanted, days)
         kinds = {folder.partition("/")[0] for folder in issued}
         steps = [_HOST_STEPS] * (layout.HOSTS in kinds) + [_NEW_CLUSTER_STEPS] * is_new
         steps += [_CLIENT_STEPS] * (layout.CLIENTS in kinds)
-    else:
-        needed = "a new directory needs --hosts" if is_new else "specify --hosts or --clients"
-        raise click.UsageError(f"{needed}, such as --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
     for folder in {**wanted, **issued}:
         state = f"created, valid until {issued[folder]:%Y-%m-%d}" if folder in issued else "exists, unchanged"
         click.echo(f"{click.format_filename(directory / folder)}: {state}")
+    addresses = host_files.publish(directory, known, [host[0] for host in hosts], port)
+    if not addresses:  # only wildcards, as for the pods of a chart
+        return
+    join = addresses[: host_files.JOIN_NODES]
+    if join != known[: host_files.JOIN_NODES]:
+        click.echo(f"join list: {','.join(join)}")
+    select = admin.save(join, known[: host_files.JOIN_NODES])
     if steps:
-        paths = {"dir": directory, "old": old or "", "admin_env": directory / layout.ADMIN_ENV}
-        quoted = {name: shlex.quote(click.format_filename(path)) for name, path in paths.items()}
-        click.echo("\n" + "\n".join(steps).format(installed=layout.INSTALLED, reloading=_RELOADING, **quoted))
+        files = {split_address(address)[0]: host_files.path_of(directory, address) for address in addresses}
+        setups = "\n".join(
+            f"       ssh root@{host} {PROGRAM} setup - < {_quoted(file)}"
+            for host, file in files.items()
+            if f"{layout.HOSTS}/{file.stem}" in issued
+        )
+        texts = {"dir": _quoted(directory), "old": _quoted(old or directory), "setups": setups, "select": select}
+        click.echo("\n" + "\n".join(steps).format(reloading=_RELOADING, **texts))
+
+
+def _quoted(path: Path) -> str:
+    return shlex.quote(click.format_filename(path))

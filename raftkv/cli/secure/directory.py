@@ -1,9 +1,10 @@
-"""The directory of `raftkv secure`. No file in it is ever changed: renewal and rotation fill a new directory.
+"""The directory of `raftkv secure`. No credential in it is ever changed: renewal and rotation fill a new directory.
 
 ca.pem, ca.key  the CA; its key is in no other folder
 cluster.key
 admin.env       shell settings for an administrator who has the cluster key
 hosts/HOST/     ca.pem, tls.pem, tls.key, cluster.key and daemon.env: everything that a host needs
+HOST.setup      that folder and the addresses in one file; `host_files` derives it, and `nodes`, at each run
 clients/USER/   ca.pem, tls.pem and tls.key
 step-1/         after a rotation: all of the above but ca.key, with both CAs, both keys, and the old certificates
 step-2/         the same with the new certificates
@@ -62,6 +63,12 @@ def daemon_settings(folder: Path) -> dict[str, str]:
     }
 
 
+def daemon_env(folder: Path) -> bytes:
+    lines = [f"# The environment of the node or daemons on a host that has this folder at {folder}."]
+    lines += [f"{name}={shlex.quote(value)}" for name, value in daemon_settings(folder).items()]
+    return os.fsencode("\n".join([*lines, ""]))
+
+
 def folders_for(hosts: Sequence[Host], users: Sequence[str] = ()) -> Folders:
     return {f"{HOSTS}/{folder_of(host)}": host for host in hosts} | {f"{CLIENTS}/{user}": (user,) for user in users}
 
@@ -70,7 +77,7 @@ def extend(directory: Path, wanted: Folders, days: int) -> Issued:
     """Add the folders that are missing, and a CA and a cluster key if the directory is new. Raise LocalFailure."""
     from raftkv.cli.secure.authority import Authority
 
-    with _opened(directory):
+    with opened(directory):
         if not (directory / CA).exists():
             _check_empty(directory, f"has no {CA}, and is not empty")
             return _fill(directory, Authority.create(days), _new_key(), wanted, days)
@@ -89,13 +96,13 @@ def succeed(directory: Path, old: Path, wanted: Folders, days: int, *, rotates: 
     """
     from raftkv.cli.secure.authority import Authority, Pair
 
-    with _opened(directory):
+    with opened(directory):
         _check_empty(directory, "is not empty, and nothing is overwritten")
         if not (old / CA).exists():
             raise LocalFailure(f"{old} has no {CA}; specify a directory that `raftkv secure` has created")
         before = _trust_in(old)
-        paths = sorted(path for kind in (HOSTS, CLIENTS) for path in _subfolders(old / kind))
-        held = {str(path.relative_to(old)): _names_at(path) for path in paths}
+        paths = sorted(path for kind in (HOSTS, CLIENTS) for path in subfolders(old / kind))
+        held = {str(path.relative_to(old)): names_at(path) for path in paths}
         names = held | {each: tuple(dict.fromkeys(new + held.get(each, ()))) for each, new in wanted.items()}
         if not rotates:
             return _fill(directory, _authority_in(old), before.cluster_keys, names, days)
@@ -149,13 +156,11 @@ def _all_files(directory: Path, trust: _Trust, pairs: Mapping[str, Pair]) -> dic
 
 
 def _folder_files(trust: _Trust, pairs: Mapping[str, Pair]) -> dict[str, bytes]:
-    daemon = f"# The environment of the node or daemons on a host that has this folder at {INSTALLED}.\n"
-    daemon += "".join(f"{name}={value}\n" for name, value in daemon_settings(INSTALLED).items())
     files: dict[str, bytes] = {}
     for folder, pair in pairs.items():
         files |= _under(folder, {CA: trust.cas, CERTIFICATE: pair.certificate, KEY: pair.key})
         if _is_host(folder):
-            files |= _under(folder, {CLUSTER_KEY: trust.cluster_keys, DAEMON_ENV: daemon.encode()})
+            files |= _under(folder, {CLUSTER_KEY: trust.cluster_keys, DAEMON_ENV: daemon_env(INSTALLED)})
     return files
 
 
@@ -167,7 +172,7 @@ def _under(folder: str, files: Mapping[str, bytes]) -> dict[str, bytes]:
 
 
 @contextmanager
-def _opened(directory: Path) -> Iterator[None]:
+def opened(directory: Path) -> Iterator[None]:
     try:
         with staging.opened(directory):
             yield
@@ -180,7 +185,7 @@ def _check_empty(directory: Path, problem: str) -> None:
         raise LocalFailure(f"{directory} {problem}; specify a new directory")
 
 
-def _subfolders(path: Path) -> list[Path]:
+def subfolders(path: Path) -> list[Path]:
     try:
         return [each for each in path.iterdir() if each.is_dir()]
     except FileNotFoundError:
@@ -219,7 +224,7 @@ def _authority_in(directory: Path) -> Authority:
         ) from None
 
 
-def _names_at(folder: Path) -> tuple[str, ...]:
+def names_at(folder: Path) -> tuple[str, ...]:
     from raftkv.cli.secure.authority import names_in
 
     try:
@@ -232,7 +237,7 @@ def _has(folder: Path, names: tuple[str, ...]) -> bool:
     """Return whether the folder exists. Raise LocalFailure if its certificate lacks one of the names."""
     if not folder.exists():
         return False
-    present = _names_at(folder)
+    present = names_at(folder)
     if lacking := [name for name in names if name not in present]:
         raise LocalFailure(
             f"the certificate in {folder} is not valid for {', '.join(lacking)}, and nothing is overwritten; remove "

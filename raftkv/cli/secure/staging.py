@@ -1,4 +1,4 @@
-"""Adds files to a directory, all or none. It never replaces a file.
+"""Adds files to a directory, all or none, and never over another; or replaces a single file atomically.
 
 The files are written under `.incomplete`. Renaming that to `.complete` commits them, and then they are moved into
 place. After a crash, the next run discards the former or finishes the latter. The directory itself is not renamed,
@@ -63,6 +63,30 @@ def add(directory: Path, files: Mapping[str, bytes]) -> None:
     finally:
         with interrupts.Held():
             _settle(directory)
+
+
+def replace(path: Path, content: bytes, mode: int, group: int = -1) -> bool:
+    """Give a file this content atomically, and return whether it had another. Raise OSError.
+
+    A symbolic link is followed. An existing file keeps its owner, and also its mode unless a `group` is given.
+    """
+    path = path.resolve()
+    before = path.stat() if path.exists() else None
+    differs = before is None or path.read_bytes() != content
+    written = path.with_name(f".{path.name}{INCOMPLETE}") if differs else path
+    if differs:
+        written.unlink(missing_ok=True)
+        write_new(written, content)
+        if before and os.geteuid() == 0:
+            os.chown(written, before.st_uid, before.st_gid)
+        written.chmod(before.st_mode if before else mode)
+    if group >= 0:
+        os.chown(written, -1, group)
+        written.chmod(mode)
+    if differs:
+        written.replace(path)
+        _sync(path.parent)
+    return differs
 
 
 def write_new(path: Path, content: bytes) -> None:

@@ -14,35 +14,16 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
 from cryptography import x509
 
-from raftkv.cli import interrupts
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.secure import authority, staging
-from raftkv.cli.secure.command import secure
 from raftkv.protocol.credentials import ClusterKey
+from tests.cli.secure.commands import contents, run
 from tests.cli.secure.handshakes import handshake, settings_in
 from tests.protocol.certificates import needs_openssl, openssl
 
 LONG = f"{'a' * 63}.{'b' * 63}.example"
-
-
-@pytest.fixture(autouse=True)
-def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(interrupts, "raise_once", lambda: None)
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)  # for speed
-
-
-def run(*arguments: str) -> str:
-    return CliRunner().invoke(secure, arguments, standalone_mode=False, catch_exceptions=False).output
-
-
-def contents(directory: str) -> dict[str, bytes]:
-    return {
-        str(path.relative_to(directory)): path.read_bytes() for path in Path(directory).rglob("*") if path.is_file()
-    }
 
 
 def keys(folder: Path) -> set[bytes]:
@@ -57,13 +38,14 @@ def test_a_host_gets_all_it_needs_and_not_the_ca_key() -> None:
         os.umask(before)
     files = contents("pki")
     assert set(files) == {
-        *("ca.pem", "ca.key", "cluster.key", "admin.env"),
+        *("ca.pem", "ca.key", "cluster.key", "admin.env", "a.setup", "nodes"),
         *(f"hosts/a/{name}" for name in ("ca.pem", "tls.pem", "tls.key", "cluster.key", "daemon.env")),
         *(f"clients/app/{name}" for name in ("ca.pem", "tls.pem", "tls.key")),
     }
     for path in (Path("pki"), *Path("pki").rglob("*")):
-        assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600 if path.suffix == ".key" else 0o644)
-    assert [name for name, content in files.items() if files["ca.key"] in content] == ["ca.key"]
+        is_secret = path.suffix in (".key", ".setup")
+        assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600 if is_secret else 0o644)
+    assert [name for name, content in files.items() if files["ca.key"].split(b"\n")[2] in content] == ["ca.key"]
     settings = settings_in(files["hosts/a/daemon.env"].decode())
     assert settings["RAFTKV_AUTH"] == "on"
     assert all(f"hosts/a/{Path(value).name}" in files for value in settings.values() if value.startswith("/"))
@@ -130,7 +112,7 @@ def test_a_second_run_adds_only_what_is_missing() -> None:
         run("pki", "--hosts", "b,a+alias")
     assert contents("pki") == before
     assert "pki/hosts/b: created" in run("pki", "--hosts", "a,b")
-    assert before.items() < contents("pki").items()
+    assert {name for name, content in before.items() if contents("pki")[name] != content} == {"a.setup", "nodes"}
     handshake(Path("pki/hosts/a"), Path("pki/hosts/b"), "b")
     assert keys(Path("pki/hosts/a")) == keys(Path("pki/hosts/b"))
 
@@ -141,7 +123,8 @@ def test_renewal_keeps_the_ca_the_key_and_all_names() -> None:
     run("new", "--renew", "old")
     after = contents("new")
     assert (contents("old"), set(after)) == (before, set(before))
-    assert {Path(name).name for name in after if after[name] != before[name]} == {"tls.pem", "tls.key", "admin.env"}
+    changed = {Path(name).name for name in after if after[name] != before[name]}
+    assert changed == {"tls.pem", "tls.key", "admin.env", "a.setup"}
     assert "app" in str(handshake(Path("new/clients/app"), Path("old/hosts/a"), "a")["subject"])
     handshake(Path("old/clients/app"), Path("new/hosts/a"), "::2")
 
@@ -189,7 +172,8 @@ def test_each_round_of_a_rotation_works_with_the_next_and_the_last_excludes_the_
         ("new", "a new directory needs --hosts"),
         ("new --clients app", "a new directory needs --hosts"),
         ("new --hosts a,b:1", "has a port"),
-        ("pki", "specify --hosts or --clients"),
+        ("pki --context=", "needs a printable name"),
+        ("pki --hosts b --port 65500", "not in the range"),
         (". --hosts a", "has no ca.pem, and is not empty"),
         ("pki --renew pki", "is not empty, and nothing is overwritten"),
         ("new --renew missing", "missing has no ca.pem"),
