@@ -175,12 +175,10 @@ def ctl(*words: str) -> str:
 
 
 def assert_login_is_required(key: str) -> None:
-    """Check that another container on the network can't read `key`, in plain text or with only the CA certificate."""
-    client = ("docker", "run", "--rm", "--label", LABEL, "--network", NETWORK, *PATIENT)
-    get = (NAME, "kv", "--controllers", "controller-0:8000,controller-1:8000,controller-2:8000", "get", key)
-    trusting = ("-v", f"{NAME}_secure-client:/client:ro", "-e", "RAFTKV_TLS_CA=/client/ca.pem")
-    for options, reason in (((), "requires TLS"), (trusting, "requires a user and a secret")):
-        refused = run(*client, *options, *get)
+    """Check that an anonymous client on the network can't read `key`, with or without TLS."""
+    anonymous = ("docker", "exec", *PATIENT, "kv", "env", "-u", "RAFTKV_USER", "-u", "RAFTKV_PASSWORD_FILE")
+    for options, reason in ((("-u", "RAFTKV_TLS_CA"), "requires TLS"), ((), "requires a user and a secret")):
+        refused = run(*anonymous, *options, "raftkv-kv", "get", key)
         assert (refused.returncode, refused.stdout) == (1, ""), refused.stderr
         assert reason in refused.stderr
 

@@ -125,7 +125,7 @@ def test_the_gateway_serves_users_on_the_host_and_in_other_containers() -> None:
 def test_the_image_refuses_to_create_an_open_cluster() -> None:
     refused = stack.run("docker", "run", "--rm", "--label", stack.LABEL, "--network", "none", stack.NAME, *ALONE)
     assert refused.returncode == 78
-    assert "--insecure" in refused.stderr
+    assert "RAFTKV_INSECURE=1" in refused.stderr
 
 
 def test_any_user_can_use_the_volume_of_the_image() -> None:
