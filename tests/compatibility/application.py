@@ -1,6 +1,6 @@
 """An application that sends requests continuously and records them. It runs on the SDK of either release.
 
-    python -m tests.compatibility.application NAME CONTROLLERS REDIS_PORTS HISTORY_FILE
+    python -m tests.compatibility.application NAME CONTROLLERS REDIS_ADDRESSES HISTORY_FILE
 
 Each line of standard input has the connection settings as JSON; if they differ, the clients reconnect. The reply is one
 line about the time since the previous reply, sent once every client has completed a further request. At the end of
@@ -22,6 +22,7 @@ import redis
 
 import raftkv
 from raftkv import SyncRaftKV, client_context
+from raftkv.protocol.addresses import split_address
 from raftkv.sim.check.history import History, Kind, Operation, Output, Step
 
 HANG_S = 120
@@ -38,12 +39,12 @@ def connect(controllers, ca=None, cert=None, key=None, **login):
     return SyncRaftKV(controllers, timeout_s=HANG_S, ssl=ca and client_context(cert, key, ca), **login)
 
 
-def connect_redis(port, ca=None, cert=None, key=None, user=None, password=None):
+def connect_redis(port, ca=None, cert=None, key=None, user=None, password=None, host="127.0.0.1"):
     """Return a client with one connection, which reports every disconnection and never resends a command."""
     options = {"username": user, "password": password, "socket_timeout": HANG_S, "socket_connect_timeout": HANG_S}
     options["retry"] = None
     options |= {"ssl": True, "ssl_ca_certs": ca, "ssl_certfile": cert, "ssl_keyfile": key} if ca else {}
-    return redis.Redis("127.0.0.1", port, single_connection_client=True, **options)
+    return redis.Redis(host, port, single_connection_client=True, **options)
 
 
 def output_of(found):
@@ -73,11 +74,11 @@ class Application:
 
     THINK_S = 0.3
 
-    def __init__(self, name, controllers, redis_ports):
+    def __init__(self, name, controllers, redis_addresses):
         self.history = History()
         self._name = name
         self._connect = partial(connect, controllers)
-        self._redis_ports = redis_ports
+        self._redis_addresses = redis_addresses
         self._numbers = itertools.count()
         self._increments = itertools.count(1)
         self._settings = None
@@ -87,8 +88,8 @@ class Application:
     @classmethod
     def main(cls):
         os.environ["SSL_CERT_FILE"] = os.devnull  # redis-py parses the system's CAs for each connection, which is slow
-        name, controllers, redis_ports, history_file = sys.argv[1:]
-        application = cls(name, controllers.split(","), [int(port) for port in redis_ports.split(",")])
+        name, controllers, redis_addresses, history_file = sys.argv[1:]
+        application = cls(name, controllers.split(","), [split_address(each) for each in redis_addresses.split(",")])
         application.serve(sys.stdin)
         application.finish(history_file)
 
@@ -212,16 +213,16 @@ class Application:
     def _with_failover(self, requests, settings):
         """Move to the next node after an error, and report it. The caller knows whether that node was restarting."""
         failures = 0
-        for port in itertools.cycle(random.sample(self._redis_ports, len(self._redis_ports))):
+        for host, port in itertools.cycle(random.sample(self._redis_addresses, len(self._redis_addresses))):
             start_s = time.monotonic()
             try:
-                with connect_redis(port, **settings) as node:
+                with connect_redis(port, host=host, **settings) as node:
                     for _ in requests(node):
                         yield
                         failures, start_s = 0, time.monotonic()
             except redis.RedisError as error:
                 failures += 1
-                if isinstance(error, redis.AuthenticationError) or failures > len(self._redis_ports):
+                if isinstance(error, redis.AuthenticationError) or failures > len(self._redis_addresses):
                     raise
                 text = f"{type(error).__name__}: {error}"
                 self._redis_errors.append({"port": port, "error": text, "after_s": time.monotonic() - start_s})

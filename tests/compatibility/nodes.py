@@ -9,7 +9,7 @@ from pathlib import Path
 from raftkv.cli.commands.admin.nodes.report import members
 from raftkv.protocol.replies.nodes import Overview
 from tests.cli.clusters import Ran
-from tests.compatibility.procedure import MISSED_DEADLINE, check_release, release
+from tests.compatibility.procedure import HOST, MISSED_DEADLINE, check_release, release
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, summary_of, supervised
 from tests.ports import free_port
 from tests.system.resp import Resp
@@ -20,19 +20,14 @@ UNHEALTHY = 5
 
 
 class MixedNodes(NodeCluster):
-    """The nodes have a cluster key, and Redis ports. Authentication is off."""
+    """Each node has a Redis port: on `redis_host`, or without one on its own host."""
 
-    def __init__(self, folder: Path, count: int, options: Sequence[str]) -> None:
-        key = folder / "key"
-        super().__init__(folder, loopback_addresses(count), ["--cluster-key", str(key), "--auth", "off", *options])
-        key.touch(0o600)
-        key.write_text("k" * 32)
-        self.environment["RAFTKV_CLUSTER_KEY"] = str(key)
-        self.login = {"cluster_key": str(key)}
+    def __init__(self, folder: Path, addresses: Sequence[str], options: Sequence[str], redis_host: str = "") -> None:
+        super().__init__(folder, addresses, options)
         self._versions: dict[Node, str] = {}
         for node in self.nodes:
             node.redis_port = free_port()
-            node.arguments += ["--redis-listen", f"127.0.0.1:{node.redis_port}"]
+            node.arguments += ["--redis-listen", f"{redis_host or node.host}:{node.redis_port}"]
         # What `procedure.Load` needs of a cluster:
         self.processes, self.controller_addresses, self.addresses = self.nodes, self.join, ",".join(self.join)
 
@@ -78,6 +73,18 @@ class MixedNodes(NodeCluster):
         return wait_until(connected)
 
 
+def loopback_nodes(folder: Path, count: int, options: Sequence[str]) -> MixedNodes:
+    """The nodes have a cluster key. Authentication is off."""
+    key = folder / "key"
+    options = ["--cluster-key", str(key), "--auth", "off", *options]
+    cluster = MixedNodes(folder, loopback_addresses(count), options, HOST)
+    key.touch(0o600)
+    key.write_text("k" * 32)
+    cluster.environment["RAFTKV_CLUSTER_KEY"] = str(key)
+    cluster.login = {"cluster_key": str(key)}
+    return cluster
+
+
 @contextmanager
 def initialized(
     folder: Path,
@@ -91,7 +98,7 @@ def initialized(
 
     Only the first three nodes are started.
     """
-    with supervised(MixedNodes(folder, count, options)) as cluster:
+    with supervised(loopback_nodes(folder, count, options)) as cluster:
         cluster.start(cluster.nodes[:3], version, environment)
         script = f"init --replicas {3 if count >= 3 else 1} --groups {groups} --shards 4\nrepair off --after 7m\n"
         cluster.type(version, "raftkv-ctl", script.encode())

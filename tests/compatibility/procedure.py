@@ -72,24 +72,25 @@ def certificate_in(pki):
 class Load:
     """One process of `program` for each of the `versions`. Changed `settings` take effect in `goes_on`."""
 
-    def __init__(self, cluster, program=application, versions=(VERSION, NEW)):
+    def __init__(self, cluster, program=application, versions=(VERSION, NEW), redis_host=lambda daemon: HOST):
         self.settings = {version: {} for version in versions}
         self.pauses_s = Counter()
         self.redis_failures = []
         self._cluster = cluster
         self._program = program.__name__
+        self._redis_host = redis_host
         self._processes = {}
 
     @contextmanager
     def running(self):
         cluster = self._cluster
-        ports = ",".join(str(each.redis_port) for each in cluster.processes if each.redis_port)
+        redis = ",".join(f"{self._redis_host(each)}:{each.redis_port}" for each in cluster.processes if each.redis_port)
         with ExitStack() as stack:
             for version in self.settings:
                 environment = {**os.environ, **release(version)}
                 environment["PYTHONPATH"] = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(ROOT)]))
                 process = self._processes[version] = subprocess.Popen(
-                    [sys.executable, "-m", self._program, version, cluster.addresses, ports, cluster.folder / version],
+                    [sys.executable, "-m", self._program, version, cluster.addresses, redis, cluster.folder / version],
                     env=environment,
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,

@@ -8,7 +8,7 @@ import pytest
 
 import raftkv
 from raftkv.protocol.levels import FLOOR
-from tests.compatibility.nodes import MixedNodes
+from tests.compatibility.nodes import loopback_nodes
 from tests.compatibility.old_release import LEVELS, VERSION
 from tests.compatibility.procedure import NEW, Load, Operator, check_release, logs_of, release
 from tests.nodes.cluster import supervised
@@ -110,7 +110,7 @@ def test_baseline_below_the_floor_keeps_serving_until_the_upgrade_command(tmp_pa
 
 @pytest.mark.release
 def test_upgrade_of_a_node_from_a_refused_release_is_rolled_back_under_load(tmp_path):
-    with supervised(MixedNodes(tmp_path, 3, ["--election-timeout", "1"])) as cluster:
+    with supervised(loopback_nodes(tmp_path, 3, ["--election-timeout", "1"])) as cluster:
         node, load = cluster.nodes[0], Load(cluster, versions=[TOO_OLD])
 
         def restart(nodes, version):
