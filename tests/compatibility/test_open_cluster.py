@@ -167,7 +167,7 @@ def secure(rollout: Rollout, pki: Path) -> Variables:
     ca = str(pki / "ca.pem")
     cluster.login = {"ssl": raftkv.client_context(None, None, ca), "cluster_key": str(pki / "cluster.key")}
     secret = cluster.type(NEW, "raftkv-ctl secret app").strip()
-    cluster.type(NEW, "raftkv-ctl", b"allow app write app/\nauth trial\n")
+    cluster.type(NEW, "raftkv-ctl", b"secret root\nallow root admin\nallow app write app/\nauth trial\n")
     load.settings = {each: {"ca": ca, "user": "app", "password": secret} for each in load.settings}
     load.goes_on()
     stage("dial")
