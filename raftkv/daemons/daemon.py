@@ -150,7 +150,10 @@ class Daemon:
         """
         options, machine = self.options, self.machine
         store = await self._open_store()
-        self.logins = Logins(options, store, machine.users)
+        level = store.identity.level.number
+        needs_auth = level >= SECURE_LEVEL and bool(self._guard.hazards().without_auth)
+        self.logins = Logins(options, store, machine.users, presumes_on=needs_auth)
+        self._guard.check(level, self.logins.is_on)
         if isinstance(machine, KvMachine):
             self.logins.locked_keys = machine.participants.locked_keys
         self._peers = Peers(
@@ -212,9 +215,6 @@ class Daemon:
             store.require_key(options.cluster_key is not None)
         elif store.identity.requires_key and options.cluster_key is None:
             self._fatal(ForGood(f"{options.name}: the cluster requires authentication; start with --cluster-key"))
-        if store.identity.level.number >= SECURE_LEVEL and self._guard.hazards().without_auth:
-            store.require_key(True)  # it may have missed `auth on`, so the mode is judged once the table is current
-        self._guard.check(store.identity.level.number, store.identity.requires_key)
         return store
 
     def _own_handlers(self) -> Handlers:

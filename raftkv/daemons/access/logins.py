@@ -106,13 +106,15 @@ class Logins:
     """The logins of one daemon.
 
     A replica that restarts may have an old table. So if authentication may be on, it serves no user until `confirm`
-    is called. `current` is set from then on.
+    is called. `current` is set from then on. With `presumes_on`, it also does so if it last knew authentication to be
+    off, because it may have missed `auth on`.
 
     `locked_keys(shard, txid)` returns the keys of a transaction's explicit locks at this replica.
     """
 
-    def __init__(self, options: DaemonOptions, store: Store, table: UserTable) -> None:
+    def __init__(self, options: DaemonOptions, store: Store, table: UserTable, *, presumes_on: bool = False) -> None:
         self.table = table
+        self._presumes_on = presumes_on
         self.key = options.cluster_key
         self.entropy = store.entropy
         self.audit = AuditLog(options.name)
@@ -133,7 +135,7 @@ class Logins:
     @property
     def is_on(self) -> bool:
         """Whether requests without a permission are refused. It is also true while that isn't known."""
-        return self._store.identity.requires_key or self.table.mode == Mode.ON
+        return self._presumes_on or self._store.identity.requires_key or self.table.mode == Mode.ON
 
     @property
     def admits_keyless_nodes(self) -> bool:
@@ -147,6 +149,7 @@ class Logins:
 
     def confirm(self) -> None:
         """Note that the table is at least as new as its group's was when this process started."""
+        self._presumes_on = False
         self.current.set()
         self._refresh()
         if self._options.auth == "on" and not self.is_on:

@@ -197,3 +197,13 @@ def test_a_daemon_that_missed_auth_on_serves_nobody_until_it_has_caught_up():
         assert daemon_of(process).logins.is_on and not daemon_of(process).logins.is_ready
         rig.wait_ready()
         assert daemon_of(process).logins.is_on and daemon_of(process).logins.is_ready
+
+
+def test_a_start_that_is_cut_short_does_not_make_the_key_mandatory():
+    with SecureRig("off") as rig:
+        process = rig.follower(rig.group)
+        rig.cut([process.host], rig.group.hosts)
+        rig.restart_with(process, **WITH_SECRETS)
+        assert daemon_of(process).logins.is_on
+        rig.restart_with(process, cluster_key=None, tls=None, tls_clients="require", insecure=True)
+        assert process.running and not daemon_of(process).logins.is_on
