@@ -27,8 +27,8 @@ from raftkv.protocol.transport.lookup import look_up
 log = logging.getLogger("raftkv.daemons.access")
 
 SECURE_A_NEW_CLUSTER = (
-    "run `raftkv secure pki --hosts HOST,…` once and `raftkv setup FILE` on each host (see `raftkv manual nodes`), "
-    + OR_STAY_OPEN
+    "run `raftkv secure pki --hosts HOST,…` once, and `raftkv setup FILE` on each host with its pki/HOST.setup (see "
+    f"`raftkv manual nodes`; without nodes, `raftkv manual hand-started`), {OR_STAY_OPEN}"
 )
 SECURE_A_RUNNING_CLUSTER = f"secure it (see `raftkv manual security`), {OR_STAY_OPEN}"
 
