@@ -204,8 +204,9 @@ services:
         as_admin() { raftkv-ctl --user admin --password-file /client/admin.secret "$$@"; }
         with_key() { raftkv-ctl --cluster-key /etc/raftkv/secure/cluster.key "$$@"; }
         fail() { echo "secure-admin: $$*" >&2; exit 1; }
-        mode=$$(with_key auth) || fail 'the controllers do not respond; see `docker-compose logs controller-0`.' \
-            'If they refuse to start without authentication, run `RAFTKV_INSECURE=1 docker-compose up -d` once.'
+        mode=$$(with_key auth --timeout 180) ||
+            fail 'the controllers do not respond; see `docker-compose logs controller-0`, and run `up` again. If they' \
+                'refuse to start without authentication, run `RAFTKV_INSECURE=1 docker-compose up -d` once.'
         if [ ! -e /client/admin.secret ] || ! as_admin auth >/dev/null; then
             umask 077
             with_key secret admin >/client/new.secret
