@@ -203,11 +203,15 @@ services:
       - |
         as_admin() { raftkv-ctl --user admin --password-file /client/admin.secret "$$@"; }
         with_key() { raftkv-ctl --cluster-key /etc/raftkv/secure/cluster.key "$$@"; }
-        fail() { echo "secure-admin: $$*" >&2; exit 1; }
-        mode=$$(with_key auth --timeout 180) ||
-            fail 'the controllers do not respond; see `docker-compose logs controller-0`, and run `up` again. If they' \
-                'refuse to start without authentication, run `RAFTKV_INSECURE=1 docker-compose up -d` once.'
-        if [ ! -e /client/admin.secret ] || ! as_admin auth >/dev/null; then
+        is_refused() { as_admin auth >/dev/null; [ $$? = 1 ]; }
+        advise() {
+            echo 'secure-admin: this needs all daemons; see `docker-compose logs`, and run `docker-compose up` again.'
+            echo 'If the cluster has a third group, pass `-f compose/compose.yaml -f compose/scale.yaml`.'
+            echo 'If daemons exit because authentication is off, run `RAFTKV_INSECURE=1 docker-compose up -d` once.'
+        }
+        trap '[ $$? = 0 ] || advise >&2' EXIT
+        mode=$$(with_key auth --timeout 180)
+        if [ ! -s /client/admin.secret ] || is_refused; then
             umask 077
             with_key secret admin >/client/new.secret
             with_key allow admin admin
@@ -218,8 +222,7 @@ services:
             sleep $$pause
             with_key auth on && exit
         done
-        fail 'authentication is still off, because it needs all daemons. Run `docker-compose up` again; if the' \
-            'cluster has a third group, with `-f compose/compose.yaml -f compose/scale.yaml`.'
+        exit 1
     depends_on:
       [controller-0, controller-1, controller-2, shardkv1-0, shardkv1-1, shardkv1-2, shardkv2-0, shardkv2-1, shardkv2-2,
        coordinator-0, coordinator-1, coordinator-2]

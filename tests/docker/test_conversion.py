@@ -131,7 +131,8 @@ def test_up_continues_after_an_interrupted_job(old_up: OldUp, is_new: bool, tmp_
     override = tmp_path / "interrupted.json"
     for job, command in (("secure-files", "chown "), ("secure-admin", "with_key allow"), ("secure-admin", "mv "), last):
         (script,) = stack.services("compose.yaml")[job]["command"]
-        override.write_text(json.dumps({"services": {job: {"command": [script.replace(command, "exit 130; ")]}}}))
+        script = script.replace(command, f"exit 130; {command}")
+        override.write_text(json.dumps({"services": {job: {"command": [script]}}}))
         failing_up("-f", "compose/compose.yaml", "-f", str(override))
         assert stack.out("docker", "inspect", "--format", "{{.State.ExitCode}}", job) == "130\n"
     stack.compose("up", "-d")
