@@ -107,6 +107,6 @@ class NodeOptions:
         if common is None:
             return None
         host, port = parse_address(self.shared.listen)
-        if not is_local([self.shared.listen]):
+        if is_any_host(host) or not is_local([self.shared.listen]):
             host, _ = parse_address(common)
         return slot_address(format_address(host, port), assignment.slot, kind)

@@ -20,7 +20,7 @@ from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.nodes.permits import PERMIT_S
-from raftkv.protocol.node_records import AssignmentState, GroupId, NodeState, initial_assignments
+from raftkv.protocol.node_records import AssignmentState, GroupId, Node, NodeState, initial_assignments
 from raftkv.protocol.replies.nodes import Orders, ReplicaStatus
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.disk import OsDisk
@@ -54,6 +54,15 @@ def test_targets_are_the_live_replicas_at_a_reachable_host(
         return paths["/targets"]("").body
 
     assert json.loads(asyncio.run(targets())) == [{"targets": [target], "labels": {"role": "shardkv", "gid": "4"}}]
+
+
+@pytest.mark.parametrize("listen", ["0.0.0.0:7000", "[::]:7000"])
+def test_replicas_of_a_node_on_all_addresses_keep_metrics_and_redis_private(listen: str) -> None:
+    own, private = "10.0.0.1:7000", {"metrics_listen": "10.1.0.1:9000", "redis_listen": "127.0.0.1:6379"}
+    options = NodeOptions(DaemonOptions("controller", 0, listen, {0: own}, "data", advertise=own, **private), (own,))
+    (assignment,) = initial_assignments(GroupId("shardkv", 4), 10, [(Node(bytes(16), own, None), 1)])
+    daemon = options.of_daemon(assignment, bytes(16), (own,), 4)
+    assert (daemon.metrics_listen, daemon.redis_listen) == ("10.1.0.1:7005", "127.0.0.1:7004")
 
 
 def test_servingz_fails_only_for_reasons_of_the_node_itself(tmp_path: Path) -> None:
