@@ -89,11 +89,13 @@ class Guard:
     def check(self, level: int, is_auth_on: bool) -> None:
         """End the process if it must not serve at this cluster version.
 
-        The key's mode counts only the first time: otherwise one careless renewal would stop all daemons at once.
+        The key's mode counts only the first time: otherwise one careless renewal would stop all daemons at once. A
+        node judges it for its daemons, or each repair would then stop the node that gets the new replica.
         """
         if level < SECURE_LEVEL or is_auth_on is self._passed_with:
             return
-        hazards = self.hazards() if self._passed_with is None else self._of_listeners(SECURE_A_RUNNING_CLUSTER)
+        judges_key = self._passed_with is None and self._options.supervision is None
+        hazards = self.hazards() if judges_key else self._of_listeners(SECURE_A_RUNNING_CLUSTER)
         if problem := hazards.given(is_auth_on):
             first = "" if hazards.always else "; `auth on` needs running daemons, so set the variable first"
             self._fatal(Unsafe(f"{self._name} can't serve at cluster version {level}: {problem}{first}"))
