@@ -6,12 +6,13 @@ from hashlib import sha256
 REMOVED = "[removed]"
 _IDENTIFIERS = frozenset({  # addresses, random IDs, and words from a fixed vocabulary
     "addr", "address", "auth", "bypassed", "change", "cluster_id", "code", "coordinators", "damaged", "group", "groups",
-    "id", "kept", "kind", "levels", "members", "mode", "node_directory", "phase", "redis", "release", "repair",
-    "replica", "request", "role", "shards", "state", "store_id", "time", "version", "via", "zone",
+    "id", "kept", "kind", "levels", "listeners", "members", "mode", "node_directory", "phase", "redis", "release",
+    "repair", "replica", "request", "role", "shards", "state", "store_id", "time", "version", "via", "zone",
 })  # fmt: skip
 _MESSAGES = frozenset({  # RaftKV's own sentences, which may pass on an error, and so are cut at a `_QUOTATION`
     "admission", "doubles", "error", "foreign", "level_waits_for", "not_ready", "notices", "problem", "problems",
-    "reason", "refusals", "slowed_by", "text", "unanswered", "waiting", "waits_for", "warnings",
+    "reason", "refusals", "slowed_by", "text", "unanswered", "unsafe", "waiting", "waits_for", "warnings",
+    "without_auth",
 })  # fmt: skip
 _QUOTATION = re.compile(
     r"""(?<!\w)(?=b?['"])|of --tls-cert """  # errors quote all keys, values and user names

@@ -155,6 +155,12 @@ def test_a_message_ends_where_it_passes_on_data(error):
     assert found["problems"][0].startswith("group 1: it can't run: ")
 
 
+def test_a_daemons_exposure_is_kept():
+    problem = "it listens on 10.0.0.1:7000 without TLS"
+    exposure = {"listeners": ["10.0.0.1:7000"], "open": True, "unsafe": problem, "without_auth": problem}
+    assert redacted({"exposure": exposure}) == {"exposure": exposure}
+
+
 def test_members_of_a_later_release_are_removed_unless_they_are_numbers():
     reply = {"new": ["text", b"bytes", 7, None], "address": b"bytes", "retention": [[123, 4]], "members": {"0": "a:1"}}
     assert redacted(reply) == {"new": [REMOVED, REMOVED, 7, None], "address": REMOVED, "members": {"0": "a:1"}}
