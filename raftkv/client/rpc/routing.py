@@ -714,7 +714,7 @@ def _fetched(body: Any) -> Fetched:
 
 def _health(body: Any) -> ControllerHealth:
     health = decode(ControllerHealth, body)
-    if health.leader is None:  # it may have been removed, or be cut off
+    if health.leader is None or not health.auth.ready:  # it may be removed, cut off, or still without its user table
         raise NotLeader(None)
     return health
 

@@ -164,7 +164,7 @@ class ControllerRole:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
         if isinstance(command, DeclareLost) and self._unlisted(command):
             self._tasks.start(self._declare_unlisted_lost(client, request_id, command), "declare-lost")
-        elif isinstance(command, SetAuthMode) and command.mode != Mode.ON == self.machine.users.mode:
+        elif isinstance(command, SetAuthMode) and command.mode != Mode.ON and self.machine.users.mode == Mode.ON:
             self._tasks.start(self._lower_auth(client, request_id, command), "lower-auth")
         else:
             self._replica.submit(raw, client.deliver, request_id, command)

@@ -59,6 +59,7 @@ class ConfigReply(NamedTuple):
 
 class _AuthHealth(Struct):
     mode: str
+    ready: bool
 
 
 class ControllerHealth(Struct):

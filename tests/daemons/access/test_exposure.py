@@ -11,7 +11,7 @@ from raftkv.daemons.access.exposure import Guard, with_exposed
 from raftkv.daemons.last_words import Unsafe
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.errors import BadRequest, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.replies.nodes import Supervision
 from raftkv.protocol.users import Mode
@@ -112,6 +112,13 @@ def test_a_key_that_becomes_public_is_reported_and_stops_no_running_daemon(key_f
     assert "chmod" in guard.status(False)["unsafe"]
 
 
+def test_a_public_key_does_not_stop_the_daemons_that_a_running_node_starts(key_file):
+    key_file.chmod(0o644)
+    of_node = replace(LOCAL, cluster_key=ClusterKey.load(key_file))
+    assert "chmod" in exit_of(of_node, 6, True)
+    assert exit_of(replace(of_node, supervision=Supervision(b"node", (), b"", False)), 6, True) == ""
+
+
 # ---- in a simulated cluster
 
 
@@ -207,3 +214,21 @@ def test_a_start_that_is_cut_short_does_not_make_the_key_mandatory():
         assert daemon_of(process).logins.is_on
         rig.restart_with(process, cluster_key=None, tls=None, tls_clients="require", insecure=True)
         assert process.running and not daemon_of(process).logins.is_on
+
+
+def test_a_gateway_takes_the_mode_only_from_a_controller_that_has_confirmed_its_table():
+    with SecureRig(controllers=3) as rig:
+        process = rig.follower(rig.controllers)
+        cluster = rig.controllers_as(None, controllers=[process.options.address])._cluster
+
+        async def read_mode():
+            return await cluster.router.follow_controllers(cluster.call("follow"))
+
+        logins = daemon_of(process).logins
+        logins.current.clear()
+        logins.table.mode = Mode.OFF  # as on a new disk, until the log has arrived
+        with pytest.raises(Unavailable):
+            rig.do(read_mode())
+        logins.table.mode = Mode.ON
+        logins.confirm()
+        assert rig.do(read_mode()) == "on"
