@@ -233,12 +233,8 @@ def test_grow(cluster, users):
 def test_redis_pool_through_the_service(cluster, users):
     host = f"raftkv-redis.{cluster.namespace}.svc"
     cluster.kubectl("exec raftkv-0 -- raftkv-ctl allow app admin")
-    configure = POOL + (
-        "pool[0].config_set('notify-keyspace-events', 'Eg')\n"
-        "print(len({each.config_get('notify-keyspace-events')['notify-keyspace-events'] for each in pool}))\n"
-        "pool[0].config_set('notify-keyspace-events', '')\n"
-    )
-    assert users.python(configure, host) == ["1"]
+    daemons = POOL + "print(len({each.info('server')['run_id'] for each in pool}))"
+    assert users.python(daemons, host) == ["1"]
     cluster.kubectl("expose service raftkv-redis --name=spread --session-affinity=None")  # as a load balancer would
     cluster.wait_until(lambda: len(cluster.served("spread")) == len(FIVE))
     scan = POOL + (
@@ -250,7 +246,13 @@ def test_redis_pool_through_the_service(cluster, users):
     )
     spread = f"spread.{cluster.namespace}.svc"
     unnamed = "ssl=True, ssl_check_hostname=False"  # the certificate lacks that Service's name
-    cluster.wait_until(lambda: users.python(configure.replace("ssl=True", unnamed), spread) == ["2"])
+    cluster.wait_until(lambda: users.python(daemons.replace("ssl=True", unnamed), spread) != ["1"])
+    configure = POOL.replace("ssl=True", unnamed) + (
+        "pool[0].config_set('notify-keyspace-events', 'Eg')\n"
+        "print({bool(each.config_get('notify-keyspace-events')['notify-keyspace-events']) for each in pool})\n"
+        "pool[0].config_set('notify-keyspace-events', '')\n"
+    )
+    assert users.python(configure, spread) == ["{True}"]
     assert users.python(scan, host) == users.python(scan.replace("ssl=True", unnamed), spread) == ["2000 2000 True"]
     cluster.kubectl("delete service spread")
 
