@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes import labeler
-from raftkv.kubernetes.api import Kubernetes, Pod, StatefulSet
+from raftkv.kubernetes.api import Claim, Kubernetes, Pod, StatefulSet
 from raftkv.kubernetes.nodes import Nodes, NotYet, Waits, check_dns_caches
 from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
@@ -153,7 +153,7 @@ class Release:
 
     def post_upgrade(self) -> None:
         values = self._values
-        self._annotate_claims(PROTECTED)
+        self._protect_claims()
         self._until(self._update_pods)
         if values.stage == "accept":
             self._begin_trial()
@@ -168,14 +168,14 @@ class Release:
             log.warning("the groups keep their %d replicas, because that number can't be lowered", present)
         self._ctl("scale", values.groups)
         self._until(self._settle)
-        self._annotate_claims(PROTECTED)
+        self._protect_claims()
         log.info("all %d nodes are up to date and ready", values.nodes)
 
     # ---- securing an open release, in the stages of docs/operating/security.md
 
     def _begin_trial(self) -> None:
         """This also undoes `_begin_dial`, but never an operator's own `auth on`."""
-        if DIAL.keys() <= self._state().keys() or self._until(partial(self._nodes.ctl, "auth"))["mode"] == "off":
+        if self._is_dialing() or self._until(partial(self._nodes.ctl, "auth"))["mode"] == "off":
             self._ctl("auth", "trial")
             self._record(dict.fromkeys(DIAL))
 
@@ -188,14 +188,18 @@ class Release:
 
     def _require_tls(self) -> None:
         """All nodes dial with TLS by now. From here on, the claims keep the release from being opened again."""
-        self._annotate_claims({TLS_ENABLED: "true"})
-        if DIAL.keys() <= self._state().keys():
+        for claim in self._claims():
+            self._api.annotate_claim(claim.name, {TLS_ENABLED: "true"})
+        if self._is_dialing():
             log.info("restarting the nodes again, so that they refuse connections without TLS")
             self._record({**dict.fromkeys(DIAL), "outdated": " ".join(pod.uid for pod in self._pods())})
             self._until(self._update_pods)
 
+    def _is_dialing(self) -> bool:
+        return DIAL.keys() <= self._state().keys()
+
     def _is_secured(self) -> bool:
-        return any(claim.recorded.get(TLS_ENABLED) == "true" for claim in self._api.claims(self._values.selector))
+        return any(claim.recorded.get(TLS_ENABLED) == "true" for claim in self._claims())
 
     def _state(self) -> Mapping[str, str]:
         return self._api.config_map(f"{self._values.name}-state")
@@ -228,7 +232,7 @@ class Release:
                     )
 
     def _check_tls(self, stateful_set: StatefulSet | None) -> None:
-        """The chart's `raftkv.checkTls` has the same rules."""
+        """The chart's `raftkv.checkTls` has the same rules, except that of the stage `dial`."""
         values = self._values
         recorded = {
             each.recorded.get(TLS_ENABLED) for each in (stateful_set, *self._api.claims(values.selector)) if each
@@ -244,6 +248,8 @@ class Release:
             was_open = "secured in place, so keep tls.stage=require"
             was_secure = "installed with TLS, so omit tls.stage"
             raise LocalFailure(f"this release was {was_secure if values.stage else was_open}")
+        if is_open and not values.stage and self._is_dialing():
+            raise LocalFailure("the nodes need TLS and the cluster key by now; return to tls.stage=accept first")
         if recorded == {"false"} and not is_open:
             if {pod.has_tls for pod in self._pods() if pod.uid} != {True}:
                 raise LocalFailure(
@@ -374,14 +380,15 @@ class Release:
 
     # ---- volumes
 
-    def _annotate_claims(self, annotations: Mapping[str, str]) -> None:
-        """The claim template can't change, so the chart can't do this."""
-        for claim in self._api.claims(self._values.selector):
-            if (
-                claim.name.startswith(f"data-{self._values.name}-")
-                and not annotations.items() <= claim.recorded.items()
-            ):
-                self._api.annotate_claim(claim.name, annotations)
+    def _claims(self) -> list[Claim]:
+        claims = self._api.claims(self._values.selector)
+        return [claim for claim in claims if claim.name.startswith(f"data-{self._values.name}-")]
+
+    def _protect_claims(self) -> None:
+        """The claim template can't change, so the chart can't do this. An operator's own options stay."""
+        for claim in self._claims():
+            if claim.recorded.keys().isdisjoint(PROTECTED):
+                self._api.annotate_claim(claim.name, PROTECTED)
 
     def _release_volume(self, name: str) -> None:
         """Delete the claim of a decommissioned pod, if it is running and can vouch that it holds no data."""

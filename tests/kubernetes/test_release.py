@@ -310,6 +310,13 @@ def test_update_stops_after_one_pod_if_no_labeler_works(world):
     assert world.annotations == dict.fromkeys(("data-kv-0", "data-kv-1", "data-kv-2"), release.PROTECTED)
 
 
+def test_operators_own_sync_options_stay(world):
+    own = dict.fromkeys(release.PROTECTED, "Delete=confirm")
+    world.annotations["data-kv-0"] = own
+    world.hooks().post_upgrade()
+    assert world.annotations["data-kv-0"] == own
+
+
 def test_first_sync_checks_the_claims_of_an_earlier_install(five):
     five.uid, five.machines, five.is_down, five.state = "", {}, True, {"initialized": "true"}
     five.hooks(5).pre_upgrade()
@@ -435,6 +442,8 @@ def test_interrupted_securing_resumes_and_skips_no_tls_mode(opened, restarts):
 
 def test_securing_can_be_undone_before_the_second_restart(opened):
     interrupt_securing(opened, 2)
+    with pytest.raises(LocalFailure, match=r"return to tls\.stage=accept first"):
+        opened.upgrade_to(None)
     opened.upgrade_to("accept")
     assert ({each.tls_mode for each in opened.machines.values()}, opened.auth) == ({"accept"}, "trial")
 
