@@ -105,6 +105,16 @@ def test_setup_that_fails_to_start_the_node_is_finished_by_a_second_run(shell: S
 
 
 @pytest.mark.release
+def test_only_the_nodes_own_drop_in_keeps_the_credentials_from_its_account(shell: Shell) -> None:
+    shell.once(script_with("raftkv secure", NODES, "Set up"))
+    for host, unit, mode in (("10.0.0.1", "raftkv@", "750"), ("10.0.0.2", "raftkv-node", "700")):
+        folder = f"/etc/systemd/system/{unit}.service.d"
+        shell.once(f"ssh root@{host} 'mkdir {folder}; raftkv manual systemd/secure.conf > {folder}/secure.conf'")
+        shell.once(f"ssh root@{host} raftkv setup - < pki/{host}.setup || true")  # the stand-in reads no drop-ins
+        assert shell.once(f"ssh root@{host} stat -c %a /etc/raftkv/secure") == f"{mode}\n"
+
+
+@pytest.mark.release
 def test_nodes_without_systemd_or_root_take_two_commands_each(shell: Shell) -> None:
     shell.once(script_with("raftkv secure", NODES, "Set up"))
     setup, run = script_with("--dir", NODES, "Set up").splitlines()

@@ -32,6 +32,7 @@ class Context:
     def __init__(self, directory: Path, old: Path | None, name: str | None) -> None:
         """Raise LocalFailure if the `name` is taken. A default name that is taken only makes `save` say so."""
         self._directory = directory.resolve()
+        self._is_new = not ((old or directory) / layout.CA).exists()
         self._file = config_file.load(os.environ)
         folders = {each.resolve() / step for each in (directory, old or directory) for step in ("", layout.STEPS[0])}
         contexts = self._file.contexts
@@ -40,7 +41,10 @@ class Context:
         self._name = name or next(iter(self._own), self._directory.name)
         self._is_taken = self._name in contexts and self._name not in self._own
         if self._is_taken and name:
-            raise LocalFailure(f"the context {name!r} in {self._file.path} is another cluster's; choose another name")
+            raise LocalFailure(
+                f"the context {name!r} in {self._file.path} is another cluster's; choose another name, or if its "
+                "directory has moved, correct its paths"
+            )
 
     def save(self, join: Sequence[str], join_before: Sequence[str]) -> str:
         """Return the shell command that selects the cluster. A failure is only reported: admin.env works too."""
@@ -55,7 +59,7 @@ class Context:
             text = path.read_bytes().decode().removeprefix("\ufeff") if path.exists() else ""
             for name in dict.fromkeys([self._name, *self._own]):
                 present = self._file.contexts.get(name, {}).get("controllers")
-                is_edited = present and join_before and list(present) != list(join_before)
+                is_edited = present and not self._is_new and list(present) != list(join_before)
                 values: dict[str, Any] = {} if is_edited else {"controllers": list(join)}
                 values |= {"tls_ca": str(folder / layout.CA), "cluster_key": str(folder / layout.CLUSTER_KEY)}
                 text = _with_context(text, name, values)

@@ -82,9 +82,12 @@ def publish(directory: Path, known: Sequence[str], listed: Sequence[str], port: 
         order = dict.fromkeys([*ports, *(host for host in present if host not in listed), *listed])
         ports |= dict.fromkeys(listed if port else (), default_port)
         addresses = [format_address(host, ports.get(host, default_port)) for host in order if host in present]
-        staging.replace(directory / NODES, "".join(f"{each}\n" for each in addresses).encode(), 0o644)
+        removed = [address for address in known if split_address(address)[0] not in present]
         for each in filter(Path.is_dir, (directory, *(directory / step for step in layout.STEPS))):
             _write_files(each, addresses)
+            for address in removed:
+                path_of(each, address).unlink(missing_ok=True)
+        staging.replace(directory / NODES, "".join(f"{each}\n" for each in addresses).encode(), 0o644)
         return addresses
 
 
@@ -95,18 +98,13 @@ def path_of(directory: Path, address: str) -> Path:
 def _hosts_in(directory: Path) -> Iterable[str]:
     """Yield the first name of each host, unless that is a wildcard, which is no address."""
     for folder in sorted(layout.subfolders(directory / layout.HOSTS)):
-        with suppress(LocalFailure):
-            if "*" not in (host := layout.names_at(folder)[0]):
-                yield host
+        if "*" not in (host := layout.names_at(folder)[0]):
+            yield host
 
 
 def _write_files(directory: Path, addresses: Sequence[str]) -> None:
-    stale = set(directory.glob(f"*{SUFFIX}"))
     for address in addresses:
         path = path_of(directory, address)
         with suppress(FileNotFoundError):  # an administrator may keep no copy of a host's key
             files = {name: (directory / layout.HOSTS / path.stem / name).read_text("latin-1") for name in CREDENTIALS}
             staging.replace(path, HostFile(address, list(addresses[:JOIN_NODES]), files).encode(), 0o600)
-            stale.discard(path)
-    for path in stale:
-        path.unlink()

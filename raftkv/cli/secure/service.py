@@ -46,14 +46,15 @@ def unit() -> bytes:
     return (ROOT / "deploy/systemd" / UNIT.name).read_bytes().replace(PROGRAM.encode(), bytes(path))
 
 
-def drop_ins(units: str = SERVICE) -> str:
-    paths = sorted(UNIT.parent.glob(f"{units}.service.d/*.conf"))
-    return "\n".join(os.fsdecode(path.read_bytes()) for path in paths)
+def definition(units: str = SERVICE) -> str:
+    """Return the text of the installed units and then of their drop-ins, with the state directory filled in."""
+    paths = [*UNIT.parent.glob(f"{units}.service"), *sorted(UNIT.parent.glob(f"{units}.service.d/*.conf"))]
+    return "\n".join(os.fsdecode(path.read_bytes()) for path in paths if path.exists()).replace("%S", str(DATA.parent))
 
 
 def copies_credentials() -> bool:
     """Return whether systemd passes the credentials to the node or the hand-started daemons, as with secure.conf."""
-    return "\nLoadCredential=tls.key:" in drop_ins("raftkv*")
+    return "\nLoadCredential=tls.key:" in definition("raftkv*")
 
 
 def ensure_account() -> int:

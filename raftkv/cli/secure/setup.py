@@ -72,6 +72,8 @@ def setup(file: str, directory: Path | None, files_only: bool, **options: str | 
     host = _read(file)
     is_system = directory is None
     home = ETC if directory is None else directory.absolute()
+    if "\n" in str(home):
+        raise click.UsageError("the path of --dir has a line break, which node.env can't hold")
     if is_system and (os.geteuid() or not (files_only or service.RUNNING.is_dir())):
         problem = "run this command as root" if service.RUNNING.is_dir() or files_only else "systemd isn't running"
         raise LocalFailure(f"{problem}; to run the node without root and systemd, add --dir DIR")
@@ -79,7 +81,7 @@ def setup(file: str, directory: Path | None, files_only: bool, **options: str | 
     _check_credentials(host, folder)
     node = None if files_only else _Node(host, home, given, is_system=is_system)
 
-    is_copied = is_system and service.copies_credentials()
+    is_copied = node.is_copied if node else is_system and service.copies_credentials()
     group = service.ensure_account() if is_system else -1
     os.umask(0o022 if is_system else 0o077)
     home.mkdir(parents=True, exist_ok=True)
@@ -163,7 +165,8 @@ class _Node:
             )
         self._unit = service.unit() if is_system else None
         self._text = os.fsdecode((self._path if exists else ROOT / "deploy/systemd/node.env").read_bytes())
-        present = node_env.parse(service.drop_ins() if is_system else "") | node_env.parse(self._text * exists)
+        present = node_env.parse(service.definition() if is_system else "") | node_env.parse(self._text * exists)
+        self.is_copied = present.get("RAFTKV_TLS_KEY", "").startswith("%d/")  # by systemd, as with secure.conf
         defaults = layout.daemon_settings(home / layout.INSTALLED.name)
         for name, path in defaults.items():
             if path.startswith("/") and present.get(name, path) not in (path, f"%d/{Path(path).name}"):
@@ -179,7 +182,8 @@ class _Node:
         if self._is_member and "RAFTKV_TLS_CA" not in present and TLS_MODE not in given:
             raise LocalFailure(
                 "this node is in a cluster without TLS, and would lose contact with it; secure the cluster in stages, "
-                "beginning with --tls-mode accept: see `raftkv manual security#secure-a-running-cluster`"
+                "beginning with --tls-mode accept: see `raftkv manual security#secure-a-running-cluster`. If it has "
+                "TLS settings in another file, add --files-only instead"
             )
 
     def install(self) -> None:

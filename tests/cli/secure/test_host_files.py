@@ -9,7 +9,7 @@ import pytest
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.secure.host_files import HostFile
 from raftkv.client.settings import read_file
-from tests.cli.secure.commands import run
+from tests.cli.secure.commands import contents, run
 
 SETTINGS = Path("config/raftkv/config.toml")
 OWN = '# my default cluster\ncontrollers = ["old:7000"]  # keep\n\n[contexts.other]\ncontrollers = "x:1"\n[daemon]'
@@ -48,6 +48,30 @@ def test_removed_host_leaves_the_join_list_and_the_context() -> None:
     assert "join list: a:7000,c:7000,d:7000" in run("pki")
     assert not Path("pki/b.setup").exists()
     assert addresses("pki/a.setup")[1] == context("pki")[0] == "a:7000,c:7000,d:7000"
+
+
+def test_only_the_file_of_a_removed_host_is_deleted() -> None:
+    run("pki", "--hosts", "a,b")
+    Path("pki/mine.setup").touch()
+    Path("pki/hosts/a/tls.key").unlink()
+    before = contents(".")
+    run("pki")
+    Path("pki/hosts/b/tls.pem").rename("aside")
+    with pytest.raises(LocalFailure, match="restore or remove the folder"):
+        run("pki")
+    Path("aside").rename("pki/hosts/b/tls.pem")
+    assert contents(".") == before
+
+
+def test_context_for_a_directory_of_an_earlier_release_keeps_its_controllers() -> None:
+    run("pki", "--hosts", "a")
+    Path("pki/nodes").unlink()
+    write_settings(SETTINGS.read_text().replace("a:7000", "a:8000"))
+    run("pki", "--clients", "billing")
+    assert context("pki") == ("a:8000", "pki")
+    shutil.rmtree("pki")
+    run("pki", "--hosts", "b")
+    assert context("pki") == ("b:7000", "pki")
 
 
 def test_directory_of_an_earlier_release_gets_host_files() -> None:

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.secure import authority, node_env
+from raftkv.cli.secure import authority, node_env, service
 from raftkv.daemons.node.directory import VERSION, NodeFile
 from tests.cli.secure.commands import contents, run, set_up
 
@@ -89,6 +89,19 @@ def test_truncated_or_damaged_file_is_refused() -> None:
 )
 def test_refusal_on_a_new_machine_changes_nothing(line: str, message: str) -> None:
     refused(line, message)
+
+
+def test_directory_with_a_line_break_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(Path(shutil.copytree("pki", "a\nb/pki")).parent)
+    refused(FILE, "line break")
+
+
+def test_settings_come_from_the_unit_and_then_its_drop_ins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "UNIT", Path("raftkv-node.service"))
+    service.UNIT.write_text("Environment=RAFTKV_DATA_DIR=%S/kv RAFTKV_ZONE=a\n")
+    Path("raftkv-node.service.d").mkdir()
+    Path("raftkv-node.service.d/zone.conf").write_text("Environment=RAFTKV_ZONE=b\n")
+    assert node_env.parse(service.definition()) == {"RAFTKV_DATA_DIR": "/var/lib/kv", "RAFTKV_ZONE": "b"}
 
 
 def test_expired_certificate_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
