@@ -53,6 +53,7 @@ def node(*, join: tuple[str, ...], max_replicas: int | None, replace_previous: b
         --join 10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000
 
     Start the same command on every machine, with its own --listen. Then run `raftkv-ctl init` once.
+    Beyond loopback, a node needs TLS and authentication, which `raftkv setup` configures, or --insecure.
     """
     try:
         for name in _FILES:
