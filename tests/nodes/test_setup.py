@@ -110,7 +110,8 @@ def test_only_the_nodes_own_drop_in_keeps_the_credentials_from_its_account(shell
     for host, unit, mode in (("10.0.0.1", "raftkv@", "750"), ("10.0.0.2", "raftkv-node", "700")):
         folder = f"/etc/systemd/system/{unit}.service.d"
         shell.once(f"ssh root@{host} 'mkdir {folder}; raftkv manual systemd/secure.conf > {folder}/secure.conf'")
-        shell.once(f"ssh root@{host} raftkv setup - < pki/{host}.setup || true")  # the stand-in reads no drop-ins
+        setup = f"{SETUP} < pki/10.0.0.1.setup".replace("10.0.0.1", host)
+        shell.once(f"{setup} || true")  # the stand-in for systemd reads no drop-ins
         assert shell.once(f"ssh root@{host} stat -c %a /etc/raftkv/secure") == f"{mode}\n"
 
 
