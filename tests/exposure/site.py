@@ -68,7 +68,6 @@ SETTINGS = {
     "key-only": Setting(KEY_OPTION),
     "tls-accept": Setting(f"{CERTIFICATE} {KEY_OPTION} --tls-mode accept"),
     "tls-dial": Setting(f"{CERTIFICATE} {KEY_OPTION} --tls-mode dial"),
-    "optional-no-key": Setting(OPTIONAL),
     "optional-auth-off": Setting(f"{OPTIONAL} {KEY_OPTION}", {"RAFTKV_AUTH": "off"}),
 }
 """The settings of daemons and nodes. In `switch-off`, the file has the switch only for clients."""

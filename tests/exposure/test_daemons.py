@@ -15,6 +15,7 @@ from tests.exposure.site import (
     EXPOSED,
     LOOPBACK,
     NODE_PORT,
+    OPTIONAL,
     REDIS_PORT,
     SETTINGS,
     VALUE,
@@ -27,6 +28,7 @@ from tests.exposure.site import (
     table,
 )
 from tests.exposure.visits import CONTROLLER, COORDINATOR, NATIVE, REDIS, SHARDKV, Visitor
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -164,6 +166,16 @@ def test_unsafe_setting_is_refused(way: str, where: str, name: str, tmp_path: Pa
         started = WAYS[way].start(site, where, setting)
         check_refused(site, started, setting)
         assert site.captured(Visitor(VALUE)) == set()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("way", MAIN_WAYS)
+def test_optional_certificates_without_a_key_are_refused_even_with_the_switch(way: str, tmp_path: Path) -> None:
+    with new_site(tmp_path) as site:
+        for program in WAYS[way].start(site, "::", Setting(OPTIONAL).switched()).exposed:
+            wait_until(lambda program=program: program.code is not None, program.log)
+            assert program.code == 2 and "needs --cluster-key" in program.log()
+        assert site.listeners() == set()
 
 
 @pytest.mark.parametrize(
