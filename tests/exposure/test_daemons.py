@@ -254,10 +254,10 @@ RESTARTS = {
     table(
         [
             *rows(tuple(RESTARTS), ("none",)),
-            ("shardkv-redis", "::", "secrets-but-auth-off"),
+            ("shardkv-redis", "::", "secrets-but-auth-trial"),
             ("coordinator", "ipv4", "secrets-but-auth-trial"),
         ],
-        quick={"shardkv-redis :: secrets-but-auth-off"},
+        quick={"shardkv-redis :: secrets-but-auth-trial"},
     ),
 )
 def test_existing_cluster_does_not_restart_without_its_switch(way: str, where: str, name: str, tmp_path: Path) -> None:
