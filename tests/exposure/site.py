@@ -50,7 +50,7 @@ class Setting(NamedTuple):
         return "--cluster-key" in self.options
 
     def switched(self) -> Setting:
-        return self._replace(variables=SWITCH)
+        return self._replace(variables={**self.variables, **SWITCH})
 
 
 KEY_OPTION = "--cluster-key cluster.key"
