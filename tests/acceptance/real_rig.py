@@ -104,7 +104,7 @@ class RealClerk(BaseClerk):
             rig.run(rig.network.listen(port, private, daemon.name, self.host))
             self._ways[daemon.public] = f"127.0.0.1:{port}"
         known = rig.cluster.controller_addresses
-        with patch("raftkv.client.rpc.cluster.Pool", lambda _ssl, _credentials: Ways(self._ways)):
+        with patch("raftkv.client.rpc.cluster.Pool", lambda *_: Ways(self._ways)):
             self.kv = RaftKV(known, timeout_s=timeout_s, rng=self.rng)
             self.controllers = Controllers(known, timeout_s=timeout_s, rng=self.rng)
 

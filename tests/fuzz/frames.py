@@ -178,7 +178,7 @@ async def serve(data):
         transport=SimpleNamespace(on_frame=lambda _, frame: handled.append(decode_raft(frame)), inbound_lost=ignore),
     )
     store = SimpleNamespace(entropy=bytes, identity=SimpleNamespace(requires_key=True))
-    logins = Logins(SimpleNamespace(name="daemon", cluster_key=KEY), store, TABLE)
+    logins = Logins(SimpleNamespace(name="daemon", cluster_key=KEY, tls_mode="require"), store, TABLE)
     logins.current.set()
     slow_log = SlowLog("daemon", 0.0, float)  # which describes every request
     handlers = {kind: partial(handle, kind.verb) for kind in REQUESTS}

@@ -116,7 +116,7 @@ SAMPLES = [
     (
         nodes.NodeReport(Report(NODE, b"b", 5, "0.4.0", 3, True, 99, (ChildReport(10, 4, ID, None),))),
         22,
-        [4, [NODE_ARRAY, b"b", 5, "0.4.0", 3, True, 99, [CHILD_ARRAY], [], "", [], 0, False]],
+        [4, [NODE_ARRAY, b"b", 5, "0.4.0", 3, True, 99, [CHILD_ARRAY], [], "", [], 0, False, ["", ""]]],
     ),
     (nodes.GetOverview(), 22, [5, None]),
     (nodes.Scale(2), 22, [6, 2]),

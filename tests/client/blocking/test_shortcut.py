@@ -166,10 +166,10 @@ def test_dials_in_progress_count_against_the_limit(served: Served, kv: SyncRaftK
     kv._shortcut._close_idle()
     dialing, go_on = [], threading.Event()
 
-    def slow_link(*arguments):
+    def slow_link(*arguments, **options):
         dialing.append(arguments)
         go_on.wait(HANG_S)
-        return Link(*arguments)
+        return Link(*arguments, **options)
 
     monkeypatch.setattr(shortcut, "Link", slow_link)
     reading = [start(lambda: kv.get(b"k")) for _ in range(shortcut.LINKS_MAX)]
@@ -354,7 +354,7 @@ def test_final_refusals_are_not_resent(served: Served, kv: SyncRaftKV, leader: F
 def test_a_failed_dial_is_not_repeated_at_once(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     dials = []
 
-    def refuse(*args: object) -> None:
+    def refuse(*args: object, **options: object) -> None:
         dials.append(args)
         raise ConnectionRefusedError
 

@@ -292,6 +292,7 @@ class Checker:
             self._outcome = request[-1]
 
         logins: Any = SimpleNamespace(is_ready=True, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ())
+        logins.admits_keyless_nodes = False
         logins.require_key = logins.changed = lambda *_: None
         codec = Codec([*GROUP_COMMANDS.kinds.values(), *CONTROLLER_COMMANDS.kinds.values()])
         handlers = dict.fromkeys(declared_requests(), handle)
