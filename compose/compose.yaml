@@ -218,11 +218,11 @@ services:
             mv /client/new.secret /client/admin.secret
         fi
         [ "$$mode" != on ] || exit 0
-        for pause in 0 2 5 10 20; do
-            sleep $$pause
-            with_key auth on && exit
+        deadline=$$(($$(date +%s) + 120))
+        until with_key auth on; do
+            [ $$(date +%s) -lt $$deadline ] || exit 1
+            sleep 2
         done
-        exit 1
     depends_on:
       [controller-0, controller-1, controller-2, shardkv1-0, shardkv1-1, shardkv1-2, shardkv2-0, shardkv2-1, shardkv2-2,
        coordinator-0, coordinator-1, coordinator-2]
