@@ -37,6 +37,7 @@ settings.load_profile("any machine")
 # No test meets the developer's own settings, nor the cluster that clients without an address look for.
 os.environ["XDG_DATA_HOME"] = "/nonexistent"
 os.environ["XDG_CONFIG_HOME"] = "/dev/null/config"  # even root can't create it, as `raftkv secure` would
+os.environ["MPLCONFIGDIR"] = str(Path(__file__).parents[1] / "build" / "matplotlib")
 for name in ("RAFTKV_CONFIG", "RAFTKV_CONTEXT", "RAFTKV_CONTROLLERS", "RAFTKV_DATA_DIR"):
     os.environ.pop(name, None)
 # Nor the developer's object store, nor a cloud's metadata service, which the S3 library would ask for credentials.
