@@ -51,6 +51,9 @@ class Rollout:
 
     def rejoin(self, node: Node, version: str, variables: Mapping[str, str]) -> None:
         self.start(node, version, variables)
+        self.settle(node, version)
+
+    def settle(self, node: Node, version: str) -> None:
         self.cluster.wait_healthy()
         self.status(version)
         self.load.goes_on(restarted=[node])
@@ -102,9 +105,13 @@ class Rollout:
         self.load.goes_on()
 
     def replace_disk(self, node: Node) -> None:
+        """The previous node still counts as up for some seconds, so the cluster looks healthy until it is replaced."""
+        (previous,) = (each.node for each in self.cluster.overview().nodes if each.node.address == node.address)
         self.stop(node, NEW)
         shutil.rmtree(node.data_dir)
-        self.rejoin(node, NEW, {"RAFTKV_REPLACE_PREVIOUS": "1"})
+        self.start(node, NEW, {"RAFTKV_REPLACE_PREVIOUS": "1"})
+        wait_until(lambda: all(each.node.id != previous.id for each in self.cluster.overview().nodes), pause_s=1)
+        self.settle(node, NEW)
         assert len(node.directories()) == 3
 
     def check_exits(self, node: Node, unsafe: Mapping[str, str], safe: Mapping[str, str]) -> None:
