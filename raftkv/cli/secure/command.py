@@ -100,6 +100,13 @@ def _parsed(
     help="Users that get a client certificate, to log in without a secret.",
 )
 @click.option(
+    "--remove",
+    metavar="HOST,…",
+    multiple=True,
+    callback=_parsed(parse_hosts),
+    help="Delete these hosts' credentials from DIR, and drop them from the join list. This revokes nothing.",
+)
+@click.option(
     "--days",
     type=_Days(1, DAYS_MAX),
     default=DAYS_DEFAULT,
@@ -119,6 +126,7 @@ def secure(
     directory: Path,
     hosts: list[Host],
     clients: list[str],
+    remove: list[Host],
     days: int,
     renew: Path | None,
     rotate: Path | None,
@@ -131,6 +139,7 @@ def secure(
       raftkv secure pki --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --context prod
       raftkv secure pki --hosts db4.example.com+10.0.0.4      add a host that has two names
       raftkv secure pki --clients billing                     add a client certificate
+      raftkv secure pki --remove 10.0.0.2                     forget a host that has left
       raftkv secure pki2 --renew pki                          new certificates
       raftkv secure pki2 --rotate pki                         also a new CA and cluster key
 
@@ -140,6 +149,8 @@ def secure(
     interrupts.raise_once()
     if renew and rotate:
         raise click.UsageError("specify either --renew or --rotate, not both")
+    if remove and (hosts or renew or rotate):
+        raise click.UsageError("run --remove as a separate command, without --hosts, --renew or --rotate")
     if context is not None and not (context and context.isprintable()):
         raise click.UsageError("--context needs a printable name, such as prod")
     old, wanted = renew or rotate, layout.folders_for(hosts, clients)
@@ -148,7 +159,9 @@ def secure(
         raise click.UsageError("a new directory needs --hosts, such as --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
     known = host_files.recorded(old or directory)
     admin = Context(directory, old, context)
+    staying = host_files.remove(directory, known, [host[0] for host in remove]) if remove else known
     if old is not None:
+        host_files.check_folders(old, known)
         issued = layout.succeed(directory, old, wanted, days, rotates=rotate is not None)
         steps = [_ROTATION_STEPS if rotate else _RENEWAL_STEPS]
     else:
@@ -159,7 +172,7 @@ def secure(
     for folder in {**wanted, **issued}:
         state = f"created, valid until {issued[folder]:%Y-%m-%d}" if folder in issued else "exists, unchanged"
         click.echo(f"{click.format_filename(directory / folder)}: {state}")
-    addresses = host_files.publish(directory, known, [host[0] for host in hosts], port)
+    addresses = host_files.publish(directory, staying, [host[0] for host in hosts], port)
     if not addresses:  # only wildcards, as for the pods of a chart
         return
     join = addresses[: host_files.JOIN_NODES]

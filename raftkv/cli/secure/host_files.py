@@ -2,14 +2,19 @@
 
 nodes       the address of each host, in the order in which they were added; the first three are the join list
 HOST.setup  two lines: `raftkv-setup-1 SHA256`, and the JSON of a `HostFile`, which has that digest
+
+A host stays in `nodes` until `remove` is called for it, because an administrator may move its folder to its machine.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import shlex
+import shutil
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -73,22 +78,47 @@ def publish(directory: Path, known: Sequence[str], listed: Sequence[str], port: 
     """Make the host files match the folders, also in the steps of a rotation. Return the nodes' addresses.
 
     The `known` addresses stay first, and new `listed` hosts come last. `port` is that of the `listed` and the new
-    hosts. Raise LocalFailure.
+    hosts. A wildcard is no address. Raise LocalFailure.
     """
     with layout.opened(directory):
         ports = dict(map(split_address, known))
         default_port = port or next(iter(ports.values()), PORT_DEFAULT)
-        present = list(_hosts_in(directory))
-        order = dict.fromkeys([*ports, *(host for host in present if host not in listed), *listed])
+        order = dict.fromkeys([*ports, *(host for host in _hosts_in(directory) if host not in listed), *listed])
         ports |= dict.fromkeys(listed if port else (), default_port)
-        addresses = [format_address(host, ports.get(host, default_port)) for host in order if host in present]
-        removed = [address for address in known if split_address(address)[0] not in present]
-        for each in filter(Path.is_dir, (directory, *(directory / step for step in layout.STEPS))):
+        addresses = [format_address(host, ports.get(host, default_port)) for host in order if "*" not in host]
+        for each in _rounds(directory):
             _write_files(each, addresses)
-            for address in removed:
-                path_of(each, address).unlink(missing_ok=True)
         staging.replace(directory / NODES, "".join(f"{each}\n" for each in addresses).encode(), 0o644)
         return addresses
+
+
+def remove(directory: Path, known: Sequence[str], hosts: Sequence[str]) -> list[str]:
+    """Delete these hosts' folders and files. Return the `known` addresses that remain. Raise LocalFailure."""
+    recorded_hosts = [split_address(address)[0] for address in known]
+    folders = {folder_of((host,)): host for host in hosts}
+    for folder, host in folders.items():
+        if host not in recorded_hosts and not (directory / layout.HOSTS / folder).is_dir():
+            raise LocalFailure(f"{directory} has no host {host}; specify its first name, as in {directory / NODES}")
+    with layout.opened(directory):
+        for each, folder in product(_rounds(directory), folders):
+            (each / f"{folder}{SUFFIX}").unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                shutil.rmtree(each / layout.HOSTS / folder)
+    return [address for address, host in zip(known, recorded_hosts, strict=True) if host not in hosts]
+
+
+def check_folders(directory: Path, known: Sequence[str]) -> None:
+    """Raise LocalFailure if a renewal or rotation would leave out a node, because its folder is missing."""
+    for host, _ in map(split_address, known):
+        if not (folder := directory / layout.HOSTS / folder_of((host,))).is_dir():
+            raise LocalFailure(
+                f"{folder} is missing; copy it back from that host's {layout.INSTALLED}, or if the host has left the "
+                f"cluster, run `raftkv secure {shlex.quote(str(directory))} --remove {host}`"
+            )
+
+
+def _rounds(directory: Path) -> Iterable[Path]:
+    return filter(Path.is_dir, (directory, *(directory / step for step in layout.STEPS)))
 
 
 def path_of(directory: Path, address: str) -> Path:
@@ -96,10 +126,7 @@ def path_of(directory: Path, address: str) -> Path:
 
 
 def _hosts_in(directory: Path) -> Iterable[str]:
-    """Yield the first name of each host, unless that is a wildcard, which is no address."""
-    for folder in sorted(layout.subfolders(directory / layout.HOSTS)):
-        if "*" not in (host := layout.names_at(folder)[0]):
-            yield host
+    return (layout.names_at(folder)[0] for folder in sorted(layout.subfolders(directory / layout.HOSTS)))
 
 
 def _write_files(directory: Path, addresses: Sequence[str]) -> None:

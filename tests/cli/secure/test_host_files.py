@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from click import UsageError
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.secure.host_files import HostFile
@@ -44,13 +45,43 @@ def test_later_host_gets_the_first_three_nodes_and_their_port() -> None:
 
 def test_removed_host_leaves_the_join_list_and_the_context() -> None:
     run("pki", "--hosts", "a,b,c,d")
+    run("new", "--rotate", "pki")
+    assert "join list: a:7000,c:7000,d:7000" in run("new", "--remove", "B")
+    assert not [*Path("new").rglob("b"), *Path("new").rglob("b.setup")]
+    assert addresses("new/a.setup")[1] == context("pki")[0] == "a:7000,c:7000,d:7000"
+
+
+def test_hosts_stay_when_their_folders_are_moved_away() -> None:
+    run("pki", "--hosts", "a,b")
+    Path("pki/hosts").rename("aside")
+    run("pki", "--hosts", "c")
+    assert addresses("pki/c.setup")[1] == context("pki")[0] == "a:7000,b:7000,c:7000"
+    assert sorted(path.stem for path in Path("pki").glob("*.setup")) == ["a", "b", "c"]
+    assert "join list: b:7000,c:7000" in run("pki", "--remove", "a")
+
+
+@pytest.mark.parametrize("option", ["--renew", "--rotate"])
+def test_host_without_a_folder_is_not_left_out_of_new_credentials(option: str) -> None:
+    run("pki", "--hosts", "a,b")
     shutil.rmtree("pki/hosts/b")
-    assert "join list: a:7000,c:7000,d:7000" in run("pki")
-    assert not Path("pki/b.setup").exists()
-    assert addresses("pki/a.setup")[1] == context("pki")[0] == "a:7000,c:7000,d:7000"
+    with pytest.raises(LocalFailure, match=r"pki/hosts/b is missing.*`raftkv secure pki --remove b`"):
+        run("new", option, "pki")
+    assert not Path("new").exists()
+    run("pki", "--remove", "b")
+    run("new", option, "pki")
+    assert addresses("new/a.setup") == ("a:7000", "a:7000")
 
 
-def test_only_the_file_of_a_removed_host_is_deleted() -> None:
+@pytest.mark.parametrize("line", ["pki --remove a,typo", "pki --remove a --hosts c", "new --remove a --renew pki"])
+def test_wrong_removal_changes_nothing(line: str) -> None:
+    run("pki", "--hosts", "a,b")
+    before = contents(".")
+    with pytest.raises((LocalFailure, UsageError), match=r"has no host typo|separate command"):
+        run(*line.split())
+    assert contents(".") == before
+
+
+def test_incomplete_folder_changes_nothing() -> None:
     run("pki", "--hosts", "a,b")
     Path("pki/mine.setup").touch()
     Path("pki/hosts/a/tls.key").unlink()
