@@ -32,7 +32,7 @@ _SCHEMA = """
 CREATE TABLE changes (shard, key, revision, era, txn, record, PRIMARY KEY (shard, key, revision)) WITHOUT ROWID;
 CREATE INDEX changes_of_txn ON changes (txn) WHERE txn != x'';
 CREATE TABLE parts (txn, shard, era, applied_era, is_early, shards, PRIMARY KEY (txn, shard)) WITHOUT ROWID;
-CREATE TABLE lowered (txn, era);
+CREATE TABLE lowered (txn, era, UNIQUE (txn, era));
 CREATE TABLE foreign_txns (txn PRIMARY KEY) WITHOUT ROWID;
 """
 _TXN_ERA = "MIN(era) * (1 - MIN(is_early))"
@@ -134,23 +134,28 @@ class Cut:
             await asyncio.sleep(0)
 
     def _lower_key(self, shard: int, key: bytes, revision: int, txn: bytes, era: int) -> None:
-        earlier = "shard = ?1 AND key = ?2 AND revision <= ?3 AND era > ?4"
+        """A key's eras ascend with its revisions, so the search ends at the first change that is early enough."""
+        up_to = "shard = ?1 AND key = ?2 AND revision <= ?3"
+        last_early = f"SELECT revision FROM changes WHERE {up_to} AND era <= ?4 ORDER BY revision DESC LIMIT 1"
+        earlier = f"{up_to} AND revision > IFNULL(({last_early}), 0)"
         self._database.execute(
-            f"INSERT INTO lowered SELECT txn, ?4 FROM changes WHERE {earlier} AND txn NOT IN (?5, x'')",
+            f"INSERT OR IGNORE INTO lowered SELECT txn, ?4 FROM changes WHERE {earlier} AND txn NOT IN (?5, x'')",
             (shard, key, revision, era, txn),
         )
         self._database.execute(f"UPDATE changes SET era = ?4 WHERE {earlier}", (shard, key, revision, era))
 
     async def note_foreign_transactions(self, shards: Iterable[int]) -> None:
         """Find the transactions after the period that wrote a key which the period didn't change."""
+        query, changed_key = "SELECT key, era, txn FROM changes WHERE shard = ? ORDER BY key, revision", None
         for shard in shards if self._has_late else ():
-            self._database.execute(
-                "INSERT OR IGNORE INTO foreign_txns SELECT txn FROM changes AS late "
-                "WHERE shard = ?1 AND era = 2 AND txn != x'' AND NOT EXISTS "
-                "(SELECT 1 FROM changes WHERE shard = ?1 AND key = late.key AND era = 1)",
-                (shard,),
-            )
-            await asyncio.sleep(0)
+            async for rows in self._pages(query, shard):
+                foreign = []
+                for key, era, txn in rows:
+                    if era == DURING:
+                        changed_key = key
+                    elif era == AFTER and txn and key != changed_key:
+                        foreign.append((blob(txn),))
+                self._database.executemany("INSERT OR IGNORE INTO foreign_txns VALUES (?)", foreign)
 
     async def histories(self, shard: int, bytes_max: int) -> AsyncGenerator[list[History], None]:
         """Yield the histories of the shard's keys that the period has changed, in batches of about `bytes_max`."""
@@ -178,8 +183,8 @@ class Cut:
                 batch[-1] = History(history.span, era == AFTER, history.is_entangled or bool(is_entangled))
         yield batch
 
-    async def _pages(self, query: str) -> AsyncGenerator[list[Any], None]:
-        cursor = self._database.execute(query)
+    async def _pages(self, query: str, *parameters: int) -> AsyncGenerator[list[Any], None]:
+        cursor = self._database.execute(query, parameters)
         while rows := cursor.fetchmany(ROWS_AT_ONCE):
             yield rows
             await asyncio.sleep(0)

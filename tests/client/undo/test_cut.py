@@ -82,3 +82,75 @@ def test_cut_is_the_closure_of_its_rules(seed, monkeypatch):
     expected = naive_histories([each for records in journals for each in records])
     assert len(found) == len(expected) > 5
     assert {span.first.key: (span.first.revision, span.last.revision, *rest) for span, *rest in found} == expected
+
+
+def change(key, revision, time_us, txn=None, voted_us=None):
+    name = b"" if txn is None else txn.to_bytes(8) * 2
+    return JournalRecord(b"%d" % key, revision, 0, voted_us or time_us, time_us, 1, 1, b"", 0, name, 1)
+
+
+def late_transactions_on_one_key(count):
+    return [change(0, 1, SINCE_US), *(change(1, 2 + at, UNTIL_US + 1, at) for at in range(count))]
+
+
+def late_transactions_on_many_keys(count):
+    return [change(0, 1, SINCE_US), *(change(at, 2 + at, UNTIL_US + 1, at) for at in range(count))]
+
+
+def late_decisions_on_one_key(count):
+    return [change(0, 1 + at, UNTIL_US + 1, at, UNTIL_US) for at in range(count)]
+
+
+def large_transaction_before_a_late_decision(count):
+    return [change(at, 1 + txn, UNTIL_US + 1, txn, UNTIL_US + 1 - txn) for txn in (0, 1) for at in range(count)]
+
+
+def chain_of_transactions(count):
+    """Each shares a key with the next, and the last one voted in the period."""
+    votes_us = [UNTIL_US + 1] * (count - 1) + [UNTIL_US]
+    return [change(at + each, 1 + at, UNTIL_US + 1, at, votes_us[at]) for at in range(count) for each in (0, 1)]
+
+
+def work_of(records):
+    """Return SQLite's steps, in hundreds: in total, and the most in one iteration of the event loop."""
+    steps = [0]
+
+    def count():
+        steps[-1] += 1
+
+    async def plan(database):
+        cut = Cut(database, SINCE_US, UNTIL_US)
+        cut.add(0, records[::-1], AFTER)
+        database.set_progress_handler(count, 100)
+        await cut.close_over_transactions()
+        await cut.note_foreign_transactions([0])
+        assert [each async for batch in cut.histories(0, 1 << 20) for each in batch]
+
+    async def measure(database):
+        task = asyncio.ensure_future(plan(database))
+        while not task.done():
+            steps.append(0)
+            await asyncio.sleep(0)
+        await task
+
+    with closing(sqlite3.connect("")) as database:
+        asyncio.run(measure(database))
+    return sum(steps), max(steps)
+
+
+@pytest.mark.parametrize(
+    "journal",
+    [
+        late_transactions_on_one_key,
+        late_transactions_on_many_keys,
+        late_decisions_on_one_key,
+        large_transaction_before_a_late_decision,
+        chain_of_transactions,
+    ],
+)
+def test_work_is_linear_and_yields_to_the_event_loop(journal, monkeypatch):
+    monkeypatch.setattr(cutting, "ROWS_AT_ONCE", 50)
+    (total, longest), (total_of_four, longest_of_four) = work_of(journal(200)), work_of(journal(800))
+    assert total_of_four < 5 * total
+    if journal is not large_transaction_before_a_late_decision:  # the size of a transaction is limited
+        assert longest_of_four < 2 * longest
