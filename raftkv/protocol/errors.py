@@ -622,10 +622,11 @@ class NotRetained(RaftKVError):
         return f"{self.reason}; the earliest possible time is {format_exact(self.floor_us + 999)}"
 
 
-Obstacle = Literal["changed", "collection", "not_kept", "ttl"]
+Obstacle = Literal["changed", "collection", "edited", "not_kept", "ttl"]
 OBSTACLES: dict[Obstacle, str] = {
     "changed": "changed again after the end of the period",
     "collection": "is or was a collection, and only a backup can restore that",
+    "edited": "is a collection that may have changed in the period",
     "not_kept": "lacks its old value, because one log entry replaced too much data",
     "ttl": "has or had a TTL, and may be a lock",
 }

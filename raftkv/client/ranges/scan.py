@@ -30,7 +30,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
-from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range, Scan, ScanShards
+from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, UNPURGED, Range, Scan, ScanShards
 
 FIRST_PAGES_AT_ONCE = 16
 """How many requests for first pages are in flight at the same time."""
@@ -161,14 +161,18 @@ class Scanner:
 
     async def count(self, tally: Tally, only: set[int] | None = None) -> None:
         """Add the number of keys to `tally`: those in all shards, or `only` in these."""
-        spans = await self._spans()
-        if only is not None:
-            spans = [span._replace(shards=sorted(only.intersection(span.shards))) for span in spans]
-            spans = [span for span in spans if span.shards]
-        await count_ranges(partial(self._range, COUNT_ONLY), spans, tally.add)
+        await count_ranges(partial(self._range, COUNT_ONLY), await self._spans(only), tally.add)
 
-    async def _spans(self) -> list[Span]:
-        return [Span(some, self.keys.low, self.keys.high) for some in await self.by_group()]
+    async def stored(self, only: set[int]) -> AsyncIterator[list[Pair]]:
+        """Return the keys of these shards in batches, without values, and with those that are UNPURGED."""
+        self._flags = KEYS_ONLY | UNPURGED
+        return RangeScan(partial(self._range, 0), await self._spans(only), None, True, False)
+
+    async def _spans(self, only: set[int] | None = None) -> list[Span]:
+        groups = await self.by_group()
+        if only is not None:
+            groups = [sorted(only.intersection(some)) for some in groups]
+        return [Span(some, self.keys.low, self.keys.high) for some in groups if some]
 
     async def _range(self, range_flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
         shards, low, high = span

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftkv.client.ranges.groups import REQUESTS_AT_ONCE
 from raftkv.client.ranges.scan import check_limit, key_range
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.undo.rules import Journal, decoded, read_rules, select
+from raftkv.client.undo.rules import IN_BACKUPS, Journal, decoded, read_rules, select
 from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import OBSTACLES, BadRequest, NotRetained, WrongType, show
@@ -98,18 +98,23 @@ def first_request(shard: int, rule: bytes, prefix: bytes, since_us: int) -> Read
 
 
 class Reader:
-    """Reads one shard's journal, page by page. `request` is that for the next page."""
+    """Reads one shard's journal, page by page. `request` is that for the next page.
+
+    `unrecorded` is that of `JournalPage`, for all pages so far.
+    """
 
     def __init__(self, kv: RaftKV, request: ReadJournal) -> None:
         self._kv = kv
         self.request = request
         self.has_more = True
+        self.unrecorded = 0
 
     async def page(self) -> list[JournalRecord]:
         """Return the next records. They may be none, although there are more."""
         call = self._kv._cluster.call("changes", self.request.prefix or None)
         page = await self._kv._read(call, self.request, partial(decoded, JournalPage))
         self.request, self.has_more = replace(self.request, below=page.below), page.has_more
+        self.unrecorded = page.unrecorded or self.unrecorded
         return page.records
 
     async def some(self) -> list[JournalRecord]:
@@ -229,7 +234,7 @@ async def changes_back_to(reader: Reader, version: int) -> AsyncGenerator[Journa
             yield record
             if record.version == version:
                 return
-    raise NotRetained(f"{subject} is not retained; `raftkv-kv changes --key` lists the versions that are")
+    raise NotRetained(f"{subject} is not retained; `raftkv-kv changes --key` lists the versions that are; {IN_BACKUPS}")
 
 
 async def get_at_version(kv: RaftKV, key: bytes, version: int) -> Value:

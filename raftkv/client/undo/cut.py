@@ -8,6 +8,9 @@ era among:
 3. those of the later changes of its key;
 4. that of its transaction's votes, which is the period if they overlap it. Each vote's time thus selects the whole.
 
+An edit of a collection outside a transaction has a revision, but no record. Unless a record proves that it was before
+or after the period, it counts as a change during it.
+
 The changes are kept in a temporary database, whose file has no name, so that nothing remains after a crash.
 """
 
@@ -22,7 +25,8 @@ from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.client.undo.steps import Span
 from raftkv.machines.txids import txid_ms
-from raftkv.protocol.replies.journals import JournalRecord
+from raftkv.protocol.replies.journals import WAS_COLLECTION, WAS_EXPIRED, JournalRecord
+from raftkv.protocol.replies.watches import COLLECTION
 
 BEFORE, DURING, AFTER = 0, 1, 2
 ROWS_AT_ONCE = 1_000
@@ -34,7 +38,16 @@ CREATE INDEX changes_of_txn ON changes (txn) WHERE txn != x'';
 CREATE TABLE parts (txn, shard, era, applied_era, is_early, shards, PRIMARY KEY (txn, shard)) WITHOUT ROWID;
 CREATE TABLE lowered (txn, era, UNIQUE (txn, era));
 CREATE TABLE foreign_txns (txn PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE versions (shard, version, key, PRIMARY KEY (shard, version, key)) WITHOUT ROWID;
 """
+_ADD_CHANGE = "INSERT OR REPLACE INTO changes VALUES (?, ?, ?, ?, ?, ?)"
+_NEIGHBOUR = "SELECT era FROM changes WHERE shard = ?1 AND key = versions.key AND revision"
+_EDITS = f"""
+SELECT key, version, IFNULL(({_NEIGHBOUR} <= version ORDER BY revision DESC LIMIT 1), 0) = 0
+    AND IFNULL(({_NEIGHBOUR} >= version ORDER BY revision LIMIT 1), 2) > 0
+FROM versions WHERE shard = ?1 AND version >= ?2
+"""
+"""Whether a version lies between its key's changes before the period and the others, and so has no record."""
 _TXN_ERA = "MIN(era) * (1 - MIN(is_early))"
 blob = bytearray
 """sqlite3 binds this several times faster than bytes or None, for which it looks for an adapter."""
@@ -82,7 +95,7 @@ class Cut:
 
         A change counts as no later than its successors in the shard, even if a clock was set back in between.
         """
-        changes, parts = [], {}
+        changes, parts, versions = [], {}, []
         for record in records:
             if record.applied_us <= self._until_us:
                 era = DURING
@@ -91,9 +104,24 @@ class Cut:
             changes.append((shard, blob(record.key), record.revision, era, blob(record.txn), blob(_encode(record))))
             if record.txn and record.txn not in parts:
                 parts[record.txn] = self._part(shard, record, era)
-        self._database.executemany("INSERT OR REPLACE INTO changes VALUES (?, ?, ?, ?, ?, ?)", changes)
+            if record.was == WAS_EXPIRED or (record.was == WAS_COLLECTION and era == AFTER):
+                versions.append((shard, record.version, record.key))
+        self._database.executemany(_ADD_CHANGE, changes)
         self._add_parts(parts.values())
+        self.add_versions(versions)
         return era
+
+    def add_versions(self, versions: Iterable[tuple[int, int, bytes]]) -> None:
+        """Note each (shard, version, key) that may be a collection's."""
+        self._database.executemany("INSERT OR IGNORE INTO versions VALUES (?, ?, ?)", versions)
+
+    async def add_edits(self, shard: int, unrecorded: int) -> None:
+        """Add a change without a time for each of those versions, from `unrecorded` on, that may be in the period."""
+        async for rows in self._pages(_EDITS, shard, unrecorded):
+            for key, version, is_edit in rows:
+                if is_edit:
+                    record = JournalRecord(key, version, COLLECTION, 0, 0, WAS_COLLECTION, 0, b"", 0, b"", 1)
+                    self._database.execute(_ADD_CHANGE, (shard, key, version, DURING, b"", _encode(record)))
 
     def _part(self, shard: int, record: JournalRecord, applied_era: int) -> _Part:
         voted_us = record.time_us

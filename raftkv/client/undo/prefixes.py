@@ -14,15 +14,16 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.client.batches import BATCH_BYTES, BulkWrite
-from raftkv.client.ranges.scan import Tally
+from raftkv.client.ranges.scan import Tally, key_range
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.undo.changes import Reader, Time, as_unix_us, check_floor, first_request, now_us, shards_of
 from raftkv.client.undo.cut import AFTER, Cut, History, blob
 from raftkv.client.undo.rules import Journal, read_rules, select
 from raftkv.client.undo.steps import REMOVALS, ReadTime, Step
-from raftkv.client.values import Value, as_key, decode_values, expiring
-from raftkv.machines.revisions import ABSENT_MARK
+from raftkv.client.values import Collection, Value, as_key, decode_values, expiring
+from raftkv.machines.revisions import ABSENT_MARK, EXPIRED_MARK
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
     BadRequest,
     NotRetained,
@@ -33,7 +34,7 @@ from raftkv.protocol.errors import (
     VersionMismatch,
     show,
 )
-from raftkv.protocol.limits import NUMBER_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX
+from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, NUMBER_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX
 from raftkv.protocol.requests.reads import TYPED, Gets
 
 if TYPE_CHECKING:
@@ -43,7 +44,10 @@ if TYPE_CHECKING:
 SHARDS_AT_ONCE = 8
 BATCH_KEYS = 1_000
 BATCHES_AT_ONCE = 4
-"""A batch replaces the values of one reply, so these stay within what a log entry keeps of old values."""
+REPLACED_BYTES_MAX = JOURNAL_ENTRY_BYTES_MAX // 2
+"""What one transaction may replace. A batch stays below this, because it replaces the values of a single reply."""
+RECORD_BYTES = 100
+"""About what a journal keeps for a change, besides the key and the replaced value."""
 CACHE_KIB = 32 * 1024
 _SCHEMA = f"""
 PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};
@@ -75,7 +79,9 @@ class UndoPlan:
         self._kv = kv
         self._database = database
         self._shards: Sequence[int] = ()
-        self._restored = self._deleted = self._skipped = self._size_bytes = 0
+        self._restored = self._deleted = self._skipped = self._size_bytes = self._replaced_bytes = 0
+        self._unrecorded: dict[int, int] = {}
+        """The lowest revision of each shard that has no record, and may be in the period; see `JournalPage`."""
         self._is_sorted = False
         self._bulk = BulkWrite("undo")
         database.executescript(_SCHEMA)
@@ -83,6 +89,7 @@ class UndoPlan:
     @property
     def totals(self) -> Undone:
         is_atomic = self._restored + self._deleted <= TXN_KEYS_MAX and self._size_bytes <= TXN_BYTES_MAX
+        is_atomic &= self._replaced_bytes <= REPLACED_BYTES_MAX
         return Undone(self._restored, self._deleted, self._skipped, is_atomic)
 
     @property
@@ -120,9 +127,11 @@ class UndoPlan:
         read_us = now_us()
         check_floor(journal, prefix, self.since_us)
         self._shards = [shard for shard in shards if journal.states[shard].size_bytes]
+        self._unrecorded = {shard: journal.states[shard].unrecorded for shard in shards}
         cut = Cut(self._database, self.since_us, self.until_us)
         await self._fill(cut, pinned, journal)
         await cut.note_foreign_transactions(self._shards)
+        await self._find_edits(cut, pinned)
         self.until_us = min(self.until_us, cut.latest_us)
 
         async def plan(shard: int) -> None:
@@ -137,7 +146,7 @@ class UndoPlan:
                     self._add_steps(present[: len(found)], found, read, with_ttl)
                     present = present[len(found) :]
 
-        await gather_ordered(map(plan, self._shards), SHARDS_AT_ONCE)
+        await gather_ordered(map(plan, shards), SHARDS_AT_ONCE)
 
     async def _fill(self, cut: Cut, pinned: RaftKV, journal: Journal) -> None:
         """Read the period's changes, and all that their transactions changed earlier. Raise NotRetained if in doubt."""
@@ -148,6 +157,7 @@ class UndoPlan:
             era = AFTER
             while records := await reader.some():
                 era = cut.add(reader.request.shard, records, era)
+            self._unrecorded[reader.request.shard] = reader.unrecorded
 
         async def look_back(reader: Reader, txn_ms: int) -> None:
             reader.request.since_us, reader.request.txn_ms, reader.has_more = 0, max(1, txn_ms), True
@@ -165,13 +175,27 @@ class UndoPlan:
                 "be retained, and undoing the rest could split it; choose a later start"
             )
 
+    async def _find_edits(self, cut: Cut, pinned: RaftKV) -> None:
+        """Add the collections that may have been edited. This lists the keys of shards with unrecorded revisions."""
+        lowest = {shard: revision for shard, revision in self._unrecorded.items() if revision}
+        count = await pinned.shard_count()
+        async for pairs in await pinned._scanner(key_range(self.prefix)).stored(set(lowest)):
+            versions = [
+                (shard_of(key, count), found.version & ~EXPIRED_MARK, key)
+                for key, found in pairs
+                if type(found) is Collection or found.version & EXPIRED_MARK
+            ]
+            cut.add_versions((shard, version, key) for shard, version, key in versions if version >= lowest[shard])
+        for shard, revision in lowest.items():
+            await cut.add_edits(shard, revision)
+
     def _add_steps(
         self, histories: list[History], values: Sequence[Value | None], read: ReadTime, with_ttl: bool
     ) -> None:
         steps, obstacles = [], []
         for (span, is_late, is_entangled), found in zip(histories, values, strict=True):
             step = span.step(found, read, with_ttl)
-            if is_late and (is_entangled or isinstance(step, str) or step.is_needed):
+            if is_late and not span.has_collection and (is_entangled or isinstance(step, str) or step.is_needed):
                 step = "changed"
             if isinstance(step, str):
                 obstacles.append((span.last.key, step))
@@ -182,6 +206,7 @@ class UndoPlan:
         self._restored += len(steps) - deleted
         self._skipped += len(obstacles)
         self._size_bytes += sum([2 * len(step.key) + len(step.target or b"") for step in steps])  # read, and written
+        self._replaced_bytes += sum([RECORD_BYTES + len(step.key) + len(step.value or b"") for step in steps])
         for at in range(0, len(steps), BATCH_KEYS):
             self._database.execute("INSERT INTO batches VALUES (?)", (_encode(steps[at : at + BATCH_KEYS]),))
         self._database.executemany("INSERT INTO obstacles VALUES (?, ?)", obstacles)

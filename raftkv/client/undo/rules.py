@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+IN_BACKUPS = "only a backup has older values: see `raftkv manual undo#if-there-was-no-rule`"
+
 States = dict[int, RuleState]
 """One rule in each shard that has it."""
 
@@ -158,4 +160,6 @@ def select(rules: dict[bytes, States], prefix: bytes, shards: Sequence[int]) -> 
         )
     below = f" as a whole, only those of {', '.join(map(show, rules))}" if rules else ""
     what = f"changes of {show(prefix)}" if prefix else "changes of all keys" if rules else "changes"
-    raise NotRetained(f"{what} are not retained{below}; `raftkv-ctl retain PREFIX TIME` keeps future changes")
+    raise NotRetained(
+        f"{what} are not retained{below}; `raftkv-ctl retain PREFIX TIME` keeps future changes, and {IN_BACKUPS}"
+    )

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.client.undo.changes import changes_back_to, check_old_version, key_reader, now_us
+from raftkv.client.undo.changes import Reader, changes_back_to, check_old_version, key_reader, now_us
+from raftkv.client.undo.rules import IN_BACKUPS
 from raftkv.client.values import Collection, ExpiringValue, Value
-from raftkv.protocol.errors import NotRetained, Obstacle, UndoConflict, UndoRefused, VersionMismatch, show
-from raftkv.protocol.limits import NUMBER_MAX
+from raftkv.protocol.errors import NotRetained, Obstacle, RaftKVError, UndoConflict, UndoRefused, VersionMismatch, show
+from raftkv.protocol.limits import NUMBER_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.replies.journals import (
     NOT_KEPT,
     WAS_ABSENT,
@@ -98,7 +99,7 @@ class Span:
         """Return the step from `found`, the key's value at the time `read`, or why there is no safe one."""
         first, read_us = self.first, read.local_us
         if self.has_collection or type(found) is Collection:
-            return "collection"
+            return "collection" if first.applied_us else "edited"
         if found is None and first.was == WAS_STRING and not first.ttl_ms:  # a shortcut for large deletions
             return Step(first.key, 0, None, 0, first.value, 0)
         if first.was == NOT_KEPT:
@@ -136,15 +137,33 @@ async def plan_key(kv: RaftKV, key: bytes, to_version: int | None, with_ttl: boo
             span.add(record)
             span.has_collection = False  # the version is a string, and so is the key now
     if span is None:
-        raise NotRetained(f"no change of key {show(key)} is retained")
+        raise NotRetained(f"no change of key {show(key)} is retained, and {IN_BACKUPS}")
     if span.first.event == EXPIRE:
-        raise NotRetained(f"key {show(key)} has expired, and an expiry keeps no value")
+        raise await _expired(reader, key, leader_us)
     if found is None and span.last.event not in REMOVALS and span.last.event != COLLECTION:
         raise UndoConflict([key])  # it was just created, or its expiry is about to be recorded
     step = span.step(found, ReadTime(read_us, leader_us), with_ttl)
     if isinstance(step, str):
         raise UndoRefused(1, {step: key})
     return step
+
+
+async def _expired(reader: Reader, key: bytes, leader_us: int) -> RaftKVError:
+    """Return the error for undoing an expiry. It names the key's last version that wouldn't have expired yet."""
+    reader.request.max_pairs = SCAN_PAIRS_MAX
+    has_more = True
+    while has_more and (records := await reader.some()):
+        for record in records:
+            if record.event == COLLECTION:
+                return UndoRefused(1, {"collection": key})
+            if not (has_more := record.was == WAS_STRING):
+                break
+            if not record.ttl_ms or record.applied_us + 1000 * record.ttl_ms > leader_us:
+                options = f"--to-version {record.version}{' --with-ttl' if record.ttl_ms else ''}"
+                return NotRetained(f"key {show(key)} has expired; {options} restores its value from before that TTL")
+    return NotRetained(
+        f"key {show(key)} has expired, and an expiry keeps no value; `raftkv-kv changes --key` lists earlier values"
+    )
 
 
 async def write_key(kv: RaftKV, step: Step) -> Value | None:

@@ -26,13 +26,19 @@ SCANNED_REVISIONS_MAX: Final = 64
 def read_rules(shards: Shards, request: ReadRules, now_us: int) -> list[ShardRules]:
     served = [shards.serving[number] for number in request.shards if number in shards.serving]
     return [
-        ShardRules(shard.number, [_state(rule, now_us) for rule in shard.rules if rule.overlaps(request.prefix)])
+        ShardRules(shard.number, [_state(shard, rule, now_us) for rule in shard.rules if rule.overlaps(request.prefix)])
         for shard in served
     ]
 
 
-def _state(rule: Rule, now_us: int) -> RuleState:
-    return RuleState(rule.prefix, rule.keep_ms, rule.floor_us, rule.size_bytes, rule.trimmed_txn_ms, now_us)
+def _state(shard: Shard, rule: Rule, now_us: int) -> RuleState:
+    unrecorded = _first_between(rule.floor_revision, shard.revision + 1)
+    return RuleState(rule.prefix, rule.keep_ms, rule.floor_us, rule.size_bytes, rule.trimmed_txn_ms, now_us, unrecorded)
+
+
+def _first_between(low: int, high: int) -> int:
+    """Return the lowest revision between these two, or 0 if there is none."""
+    return low + 1 if low + 1 < high else 0
 
 
 def unread_rows(rule: Rule, request: ReadJournal) -> Range:
@@ -51,12 +57,14 @@ def read_journal(rows: RowSource, shard: Shard, request: ReadJournal, time_ms: i
         _wait_for_votes(shard, request, time_ms)
     records: list[JournalRecord] = []
     below, examined, bytes_left = request.below, 0, request.max_bytes
+    above, unrecorded = min(below[0], shard.revision + 1), 0
     for row_key, row in rows.scan_back(*unread_rows(rule, request)):
         header = header_of(row)
         revision, ordinal = POSITION.unpack_from(row_key, len(rule.base))
+        unrecorded, above = _first_between(max(revision, rule.floor_revision), above) or unrecorded, revision
         is_before = header.applied_us < request.since_us or (request.since_us > 0 and revision <= rule.floor_revision)
         if is_before or header.txn_ms < request.txn_ms:
-            break
+            return JournalPage(records, below, False, unrecorded)
         below, examined, bytes_left = (revision, ordinal), examined + 1, bytes_left - len(row)
         key, value = pair_of(row, header)
         if _matches(request, key):
@@ -73,8 +81,8 @@ def read_journal(rows: RowSource, shard: Shard, request: ReadJournal, time_ms: i
             if request.is_key and 0 < version < revision - SCANNED_REVISIONS_MAX:
                 return JournalPage(records, (version + 1, 0), True)
         if examined == EXAMINED_MAX or len(records) == request.max_pairs or bytes_left <= 0:
-            return JournalPage(records, below, True)
-    return JournalPage(records, below, False)
+            return JournalPage(records, below, True, unrecorded)
+    return JournalPage(records, below, False, _first_between(rule.floor_revision, above) or unrecorded)
 
 
 def _matches(request: ReadJournal, key: bytes) -> bool:

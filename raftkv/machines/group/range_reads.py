@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of, row_range
 from raftkv.machines.group.page_cache import PAIRS_MAX, PageCache
 from raftkv.machines.key_ranges import subtree_of
-from raftkv.machines.records import RangePage
+from raftkv.machines.records import Found, RangePage
 from raftkv.protocol.errors import Locked
-from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
+from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, UNPURGED, Range
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -173,6 +173,8 @@ class RangeReads:
                         raise
                     page.resume = _resume_at(key, is_reverse)
                     break
+                if found.value is None and request.flags & UNPURGED:
+                    found, page.is_plain = Found(b"", found.version), False
                 if found.value is None or (found.kind and not has_collections):
                     skips_left -= 1
                     page.is_plain = False

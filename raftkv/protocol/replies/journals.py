@@ -22,7 +22,8 @@ UnixUs = Annotated[int, Meta(ge=0, lt=1 << 57)]
 class RuleState(Struct, array_like=True, gc=False):
     """A retention rule in one shard. `machines/group/journals.py` describes the fields.
 
-    `now_us` is the time of the read, by the clock that will stamp the shard's next records.
+    `now_us` is the time of the read, by the clock that will stamp the shard's next records. If the journal is
+    empty, `unrecorded` is what its only `JournalPage` would have.
     """
 
     prefix: bytes
@@ -31,6 +32,7 @@ class RuleState(Struct, array_like=True, gc=False):
     size_bytes: Number
     trimmed_txn_ms: Number
     now_us: UnixUs
+    unrecorded: Number = 0
 
 
 class ShardRules(Struct, array_like=True, gc=False):
@@ -62,8 +64,13 @@ class JournalRecord(Struct, array_like=True, gc=False):
 
 
 class JournalPage(Struct, array_like=True, gc=False):
-    """Records, newest first. The unread ones are `below` that position, which contains no key."""
+    """Records, newest first. The unread ones are `below` that position, which contains no key.
+
+    `unrecorded` is the lowest revision without a record that a page of a prefix has passed, or 0 if there is none. The
+    last page passes those that follow the previous record, or the floor. Daemons of 0.6.0 don't report it.
+    """
 
     records: list[JournalRecord]
     below: tuple[Number, Number]
     has_more: bool
+    unrecorded: Number = 0

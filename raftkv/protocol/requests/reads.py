@@ -37,6 +37,8 @@ PINNED: Final = 128
 """Marks a `PinnedRead` on the wire."""
 ALREADY_QUEUED: Final = 256
 """A QUEUE must not add a waiter, because its client now waits at a later group."""
+UNPURGED: Final = 512
+"""A RANGE also returns expired keys until their purge, with empty values and EXPIRED_MARK in their versions."""
 
 COUNT_ONLY: Final = 1
 REVERSE: Final = 2

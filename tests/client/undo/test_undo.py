@@ -11,6 +11,7 @@ import pytest
 
 import raftkv
 from raftkv import NotRetained, UndoConflict, Undone, UndoRefused
+from raftkv.client.ranges.scan import Scanner
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.undo import prefixes, steps
 from raftkv.machines.group.clearing import FEW_KEYS_MAX
@@ -207,9 +208,9 @@ def test_collections_are_refused_or_skipped(blocking, other):
     planted(blocking)
     other.sadd("a/old set", "m")
     since = time.time()
-    other.sadd("a/old set", "not recorded")
     other.delete("a/01")
     assert blocking.undo_prefix("a/", since=since, dry_run=True) == Undone(1, 0, 0, True)
+    other.sadd("a/old set", "not recorded")
     other.pipeline().sadd("a/old set", "with a string").set("a/02", "x").execute()
     other.rpush("a/list", "x")
     other.delete("a/list")
@@ -222,6 +223,91 @@ def test_collections_are_refused_or_skipped(blocking, other):
     assert blocking.get("a/01") is None
     assert blocking.undo_prefix("a/", since=since, skip=True) == Undone(2, 0, 2, True)
     assert stored(blocking) == TREE and other.scard("a/old set") == 3
+
+
+def expire(redis, key):
+    redis.pexpire(key, 1)
+    wait_until(lambda: not redis.exists(key))
+
+
+EDITS = {
+    "HSET": lambda redis, key: redis.hset(key, "f", "wrong"),
+    "HDEL": lambda redis, key: redis.hdel(key, "f"),
+    "HDEL of all": lambda redis, key: redis.hdel(key, "f", "g"),
+    "TTL": lambda redis, key: redis.expire(key, 1_000),
+    "expiry": expire,
+    "expiry and SET": lambda redis, key: (expire(redis, key), redis.set(key, "x")),
+    "RENAME": lambda redis, key: redis.rename(key, f"renamed {key}"),
+    "SET": lambda redis, key: redis.set(key, "x"),
+}
+
+
+def test_every_change_of_a_collection_is_refused(blocking, other):
+    blocking.retain("a/", HOUR_S)
+    for name, edit in EDITS.items():
+        key = f"a/{name}."
+        other.hset(key, mapping={"f": "1", "g": "2"})
+        since = time.time()
+        edit(other, key)
+        for until in (None, time.time()):
+            with pytest.raises(UndoRefused, match=f"^key '{key}' is .*collection"):
+                blocking.undo_prefix(key, since=since, until=until, dry_run=True)
+            other.delete(key)
+        assert blocking.undo_prefix(key, since=since, skip=True) == Undone(0, 0, 1, True), name
+
+
+def test_collections_from_before_the_rule_are_compared_with_the_floor(blocking, other):
+    for key in ("a/edited", "a/same", "outside"):
+        other.rpush(key, "x")
+        other.rpush(key, "y")
+    blocking.retain("a/", HOUR_S)
+    since = time.time()
+    for key in ("a/edited", "outside"):
+        other.lpop(key)
+    with pytest.raises(UndoRefused, match=r"^key 'a/edited' is a collection that may have changed"):
+        blocking.undo_prefix("a/", since=since)
+
+
+def test_collections_that_cannot_have_changed_in_the_period_are_no_obstacle(blocking, other):
+    blocking.retain("{a}/", HOUR_S)
+    for key in ("{a}/edited", "{a}/deleted later", "{a}/transaction later"):
+        other.sadd(key, "x")
+        other.sadd(key, "y")
+    blocking.put("{a}/k", "good")
+    other.sadd("{a}/created", "x")
+    blocking.put("{a}/expires", "v", ttl_s=0.001)
+    since = time.time()
+    blocking.put("{a} has no record", "v")
+    blocking.put("{a}/k", "wrong")
+    until = time.time()
+    other.delete("{a}/deleted later")
+    other.pipeline().sadd("{a}/transaction later", "z").set("{a}/later", "v").execute()
+    for key in ("{a}/transaction later", "{a}/created later", "{a}/created later"):
+        other.sadd(key, str(time.time()))
+    assert blocking.undo_prefix("{a}/", since=since, until=until) == Undone(1, 0, 0, True)
+
+
+def test_keys_are_listed_only_in_shards_with_unrecorded_changes(blocking, monkeypatch):
+    since, listed, stored = planted(blocking), [], Scanner.stored
+    monkeypatch.setattr(Scanner, "stored", lambda self, only: listed.append(len(only)) or stored(self, only))
+    blocking.delete_prefix("a/1")
+    blocking.undo_prefix("a/", since=since)
+    blocking.put("outside", "v")
+    blocking.undo_prefix("a/", since=since)
+    assert listed == [0, 1]
+
+
+@pytest.mark.long
+def test_large_replaced_values_are_undone_in_batches(blocking, monkeypatch):
+    blocking.retain("{a}", HOUR_S)
+    since, sizes, commit = time.time(), [], prefixes.UndoPlan._commit
+    blocking.put_many((f"{{a}}{number}", bytes(1 << 20)) for number in range(34))
+    monkeypatch.setattr(
+        prefixes.UndoPlan, "_commit", lambda self, batch: sizes.append(len(batch)) or commit(self, batch)
+    )
+    assert blocking.undo_prefix("{a}", since=since) == Undone(0, 34, 0, False)
+    assert max(sizes) << 20 <= prefixes.REPLACED_BYTES_MAX
+    assert {each.replaced for each in blocking.changes(limit=34)} == {"string"}
 
 
 def test_locks_are_not_recreated_deleted_handed_back_or_shortened(blocking):
@@ -271,12 +357,29 @@ def test_an_expired_value_stays_gone_but_a_mistaken_ttl_is_undone(blocking, monk
     version = blocking.expire("a/01", 0.001)
     blocking.delete("a/late")
     wait_until(lambda: next(blocking.changes(key="a/01")).kind == "expire")
-    for call in (lambda: blocking.undo("a/01"), lambda: blocking.get("a/01", at_version=version)):
-        with pytest.raises(NotRetained, match="an expiry keeps no value"):
-            call()
+    with pytest.raises(NotRetained, match="an expiry keeps no value"):
+        blocking.get("a/01", at_version=version)
     monkeypatch.setattr(prefixes, "ReadTime", lambda local, leader: steps.ReadTime(local, leader + 2_000 * 10**6))
     assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(1, 0, 0, True)
     assert stored(blocking) == TREE and blocking.get("a/01").ttl_s is None
+
+
+def test_undo_of_an_expired_key_names_the_version_that_outlives_it(blocking, other):
+    blocking.retain("a/", HOUR_S)
+    kept, lasting = blocking.put("a/kept", "v"), blocking.put("a/lasting", "v", ttl_s=1_000)
+    blocking.put("a/lock", "an earlier life")
+    blocking.delete("a/lock")
+    blocking.put("a/lock", "me", ttl_s=0.001)
+    other.sadd("a/set", "m")
+    for key in ("a/kept", "a/lasting", "a/set"):
+        other.pexpire(key, 1)
+    wait_until(lambda: sum(each.kind == "expire" for each in blocking.changes()) == 4)
+    advice = {"a/kept": f"version {kept} restores", "a/lasting": f"version {lasting} --with-ttl", "a/lock": "no value"}
+    for key, text in (advice | {"a/set": "collection", "a/absent": "backup", "no rule": "backup"}).items():
+        with pytest.raises((NotRetained, UndoRefused), match=text):
+            blocking.undo(key)
+    assert blocking.undo("a/kept", to_version=kept).text == "v"
+    assert blocking.undo("a/lasting", to_version=lasting, with_ttl=True).text == "v"
 
 
 def test_keys_that_changed_after_the_period_are_refused_or_skipped(blocking):

@@ -8,13 +8,14 @@ from raftkv.machines.group.clearing import FEW_KEYS_MAX
 from raftkv.machines.group.journal_reads import EXAMINED_MAX, read_journal
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.revisions import EXPIRED_MARK
 from raftkv.machines.rows import KIND_JOURNAL, KIND_RULES
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Locked, NotRetained, TooLarge
 from raftkv.protocol.limits import NUMBER_MAX, RETAINED_PREFIXES_MAX
 from raftkv.protocol.replies.journals import NOT_KEPT, WAS_ABSENT, WAS_COLLECTION, WAS_EXPIRED, WAS_STRING
 from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE, PUT, TTL
-from raftkv.protocol.requests.reads import ReadJournal
+from raftkv.protocol.requests.reads import KEYS_ONLY, UNPURGED, Range, ReadJournal
 from raftkv.storage.read_plan import VALUE
 from tests import wire as op
 from tests.machines.group.history_rig import Group, commit, put
@@ -107,6 +108,29 @@ def test_each_write_records_what_it_replaces_once():
         assert group.journaled(command, command) == expected, command
         applied.add(command[0])
     assert applied == {kind.number() for kind in group.machine.writes.handlers}, "a new write command needs a line here"
+
+
+def test_pages_report_the_lowest_revision_without_a_record():
+    group = Retaining()
+    for time_ms, keys in enumerate(([b"b", b"a", b"b"], [b"a", b"b", b"a"], [b"a", b"a"]), 1):
+        group.at(time_ms)
+        group.run(*map(put, keys))
+    since_us = [UNIX_US + 1000 * time_ms for time_ms in (1, 2, 3, 4)]
+    assert [group.pages(since_us=each)[-1].unrecorded for each in since_us] == [1, 3, 0, 0]
+    assert group.pages(since_us=since_us[1], below=(4, 0))[-1].unrecorded == 3
+    group.run(put(b"b"))
+    assert group.pages(since_us=since_us[3])[-1].unrecorded == 9
+
+
+def test_range_can_include_expired_keys_until_their_purge():
+    group = Retaining()
+    group.run([op.SET, 0, b"a", b"v", 50, 0])
+    group.at(60)
+    requests = [Range(flags, 0, b"a", b"", None, [0], 9, 999, 0) for flags in (KEYS_ONLY, KEYS_ONLY | UNPURGED)]
+    assert [group.machine.range_reads.read(group.engine, each).versions for each in requests] == [
+        [],
+        [1 | EXPIRED_MARK],
+    ]
 
 
 def test_expiry_keeps_no_value_but_an_overwrite_keeps_the_remaining_time():

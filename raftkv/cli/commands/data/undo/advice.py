@@ -9,6 +9,7 @@ from raftkv.cli.commands.admin.retain import known_rules, retain_command
 from raftkv.cli.commands.pasting import command_line
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.client.ranges.names import DELIMITERS
+from raftkv.client.undo.rules import IN_BACKUPS
 from raftkv.protocol.durations import format_duration
 from raftkv.protocol.errors import NotRetained, UndoRefused
 from raftkv.protocol.timestamps import format_exact
@@ -31,7 +32,7 @@ async def not_retained(session: Session, call: Call, error: NotRetained, subject
         keep_s = max((rule.keep_s for rule in rules), default=0)
         is_moving = keep_s and error.floor_us / 1e6 < time.time() - keep_s  # trimming would soon overtake a timestamp
         since = format_duration(keep_s) if is_moving else format_exact(error.floor_us + 999)
-        text += f"; for all that is retained, use --since {since}"
+        text += f"; {IN_BACKUPS}; for all that is retained, use --since {since}"
     return LocalFailure(f"{call}: {text}")
 
 

@@ -100,10 +100,10 @@ UNDO_COMMANDS = (
             ),
         ),
         "An undo is a new write, and can be undone too. With --prefix it needs --since, and reverts each transaction\n"
-        "completely or not at all. It is atomic up to 10,000 keys and 8 MiB. Beyond that it writes batches, and first\n"
-        "prints the command that resumes it.\n"
-        "Writes nothing, and exits with 1, if a key changed after --until, is or was a collection, or lacks its old\n"
-        "value. Exits with 7 if a key changes while the undo runs.\n" + _TIMES,
+        "completely or not at all. It is atomic up to 10,000 keys and 8 MiB, if it replaces at most 16 MiB. Beyond\n"
+        "that it writes batches, and first prints the command that resumes it.\n"
+        "Writes nothing, and exits with 1, if a key changed after --until, is a collection that may have changed,\n"
+        "or lacks its old value. Exits with 7 if a key changes while the undo runs.\n" + _TIMES,
         (
             "Undo app/url",
             "Undo app/url --to-version 12",

@@ -144,7 +144,7 @@ async def _digest(plan: UndoPlan) -> bytes:
 def _result(session: Session, call: Call, plan: UndoPlan) -> Done:
     restored, deleted, skipped, is_atomic = plan.totals
     if not restored + deleted + skipped:
-        state = f"all strings are as they were before {format_exact(plan.since_us)}; collections are not compared"
+        state = f"all keys are as they were before {format_exact(plan.since_us)}"
         state = "--since is in the future; check its time zone" if plan.since_us > now_us() else state
         note(f"{session.settings.program}: nothing to undo: {state}")
         hint_at_glob(session, plan.prefix, suggest=False)
