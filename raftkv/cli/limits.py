@@ -87,8 +87,6 @@ _KNOWN_DEFECTS = """\
   they expire.
 - **One unreachable daemon disconnects all Pub/Sub subscribers**, because they
   [may have missed a message](../using/redis.md#pubsub). They are disconnected again when that daemon returns.
-- **A leader that can't resolve host names may stay leader.** If its resolver broke before its election, it
-  [can't tell that from a failed name server](../decisions/0043-partial-failures.md). Restart its node.
 - **Backups in [object storage](../operating/backup.md#object-storage) have three weaknesses:**
   - If another program stores an object with a control character in its name under the backups' prefix, every listing
     fails until you delete that object.

@@ -47,7 +47,7 @@ from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.requests.cluster import Forwards, GetHealth, GetStatus, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
-from raftkv.protocol.requests.nodes import DialBack, ForwardRedis
+from raftkv.protocol.requests.nodes import DialBack, DialPeer, ForwardRedis
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR
@@ -227,7 +227,8 @@ class Daemon:
             Forwards: self._forwards,
             UsersRequest: self._refuse_users,
             GatewayRequest: self._gateway,
-            DialBack: self._refuse_dial_back,
+            DialBack: self._refuse_dial,
+            DialPeer: self._refuse_dial,
             ForwardRedis: self._forward_redis,
             InspectSlow: inspect.slow,
             InspectEvents: inspect.events,
@@ -489,7 +490,7 @@ class Daemon:
             raise BadRequest(f"{self.options.name} does not serve Redis clients: it runs without --redis-listen")
         client.reply(request_id, self._redis.gateway.bus.handle(request))
 
-    def _refuse_dial_back(self, client: ClientConnection, request_id: int, request: DialBack) -> None:
+    def _refuse_dial(self, client: ClientConnection, request_id: int, request: DialBack | DialPeer) -> None:
         raise Unavailable("this daemon is not a member of a group that nodes run")
 
     def _forward_redis(self, client: ClientConnection, request_id: int, request: ForwardRedis) -> None:

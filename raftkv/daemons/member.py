@@ -39,7 +39,7 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import ChangeMembers, Transfer
-from raftkv.protocol.requests.nodes import DialBack
+from raftkv.protocol.requests.nodes import DialBack, DialPeer
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.membership import FIRST_GIVEN
@@ -118,9 +118,9 @@ class Member:
         tasks.start(self.scrub.run(), "scrub")
         if options.cluster_key is not None:
             tasks.start(self._confirm_users(), "confirm-users")
-        self.reachability = None if options.supervision is None else Reachability(options, replica, tasks)
+        self.reachability = None if options.supervision is None else Reachability(options, replica, peers, tasks)
         if self.reachability is not None:
-            self.replica_handlers[DialBack] = self.reachability.dial_back
+            self.replica_handlers[DialBack] = self.replica_handlers[DialPeer] = self.reachability.dial_for_leader
             tasks.start(self.reachability.run(), "reachability")
         self.lag_probe = LagProbe(replica, options.election_timeout_ms) if probes_lag else None
         if self.lag_probe is not None:

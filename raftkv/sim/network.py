@@ -414,6 +414,8 @@ class Network:
         self.on_event: Callable[[str], None] = lambda event: None
         """Called with the name of each rare event, so that the run's `Probes` can count it."""
         self.segments = 0
+        self.shows_ip_addresses = False
+        """Whether a connection's source is an IP address. Otherwise it is the host's name."""
         self.wrong_names: dict[str, str | None] = {}
         """Fault: these names resolve to another host, or to none."""
         self.late_names: set[str] = set()
@@ -535,7 +537,7 @@ class Network:
         target = listener.interface
         self._ephemeral_port = 32768 + (self._ephemeral_port + 1 - 32768) % 28000
         near = SimTransport(self, interface.loop, interface, (target.host, port))
-        source = IP_PREFIX + interface.host if interface.host in self.wrong_names else interface.host
+        source = IP_PREFIX + interface.host if self.shows_ip_addresses else interface.host
         far = SimTransport(self, target.loop, target, (source, self._ephemeral_port))
         there = self.link(interface.host, target.host)
         self._pipes += 2

@@ -125,6 +125,7 @@ SAMPLES = [
     (nodes.Drain("n:1"), 22, [9, "n:1"]),
     (nodes.RaiseReplicas(5), 22, [12, 5]),
     (nodes.DialBack(), 22, [10, None]),
+    (nodes.DialPeer(2), 22, [13, 2]),
     (nodes.ForwardRedis(Origin("c:1", "n:2", None)), 22, [11, ["c:1", "n:2", None]]),
     (
         gateway.GatewayMessages("a:1", 77, 5, 500, [[0, b"c", b"m"], []], False),

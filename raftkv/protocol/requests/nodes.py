@@ -1,6 +1,6 @@
 """NODES requests: the steps of `init`, the nodes' reports, and operators' commands. `replies/nodes.py` has the records.
 
-Whatever listens at a node's address answers DESCRIBE and START. Any daemon answers `DialBack` and
+Whatever listens at a node's address answers DESCRIBE and START. Any daemon answers `DialBack`, `DialPeer` and
 `ForwardRedis`. Only the controllers' leader answers the others.
 """
 
@@ -114,6 +114,14 @@ class DialBack(NodesRequest, tag=10):
     """Have a follower open a new connection to its leader. Reply: why that failed; else empty."""
 
     needs_key = True
+
+
+class DialPeer(NodesRequest, tag=13):
+    """Like `DialBack`, but to another member of the follower's group."""
+
+    needs_key = True
+
+    member: int
 
 
 class ForwardRedis(NodesRequest, tag=11):

@@ -107,8 +107,9 @@ class Channel:
         timeout_s: float = CONNECT_TIMEOUT_S,
         on_stall: Callable[[ConnectFailed], None] | None = None,
         insecure: bool = False,
+        via: str = "",
     ) -> Channel:
-        """Connect and exchange hellos. `dial` describes `timeout_s` and `on_stall`.
+        """Connect and exchange hellos. `dial` describes `timeout_s`, `on_stall` and `via`.
 
         Raise ConnectFailed if no connection can be made, or the server's hello doesn't come in time. If the server
         refuses, raise its error, and if its release is too old, OutdatedServer. A hello with a secret is subject to
@@ -132,6 +133,7 @@ class Channel:
             ssl=ssl,
             timeout_s=timeout_s,
             on_stall=on_stall,
+            via=via,
         )
         channel.server_hello = hello_reply.result()
         if channel.server_hello.highest < FLOOR.number:

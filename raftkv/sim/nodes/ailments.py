@@ -16,7 +16,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.disk_reserve import GRACE_S, POLL_S_MAX
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.errors import Aborted, Busy, Timeout
+from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Timeout
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, NodeState
 from raftkv.sim.nodes.faults import LASTING_S, Script, Stage, Until, ailing, script
 from raftkv.sim.nodes.machine import FREE_BYTES, ChildProcess, Machine
@@ -260,9 +260,42 @@ def late_name(stage: Stage) -> Script:
 
 @script
 def break_resolver(stage: Stage) -> Script:
-    if machine := _leading(stage):
-        hosts = stage.cluster.world.network.without_resolver
-        yield from _listed(stage, hosts, [machine], "no name resolves there", iter([stage.long_time()]))
+    """The resolver of a leader breaks, or that of a follower which then becomes the leader."""
+    if (child := stage.pick(stage.replicas)) is None:
+        return
+
+    def leads() -> bool:
+        return child.replica is not None and child.replica.is_leader
+
+    def wait() -> Script:
+        for other in stage.replicas:
+            if other.group == child.group and other.replica is not None and child.replica is not None and not leads():
+                with suppress(RaftKVError):
+                    other.replica.transfer(child.replica.raft.replica)
+        yield stage.long_time()
+        violation = f"BrokenResolverEndsLeadership: {child.directory} on {child.host} still leads"
+        yield from stage.expect(lambda: not leads(), DETECTION_S, violation)
+
+    hosts = stage.cluster.world.network.without_resolver
+    yield from _listed(stage, hosts, [child.machine], "no name resolves there", wait())
+
+
+@script
+def lose_names(stage: Stage) -> Script:
+    """Only one machine's name still resolves. Leaders may move there, and must then stay."""
+    cluster, names = stage.cluster, stage.cluster.world.network.wrong_names
+    if (spared := _leading(stage)) is None or names:
+        return
+    lost = [machine for machine in cluster.machines if machine is not spared]
+    cluster.say(f"no name resolves but that of {spared}")
+    names.update(dict.fromkeys(machine.host for machine in lost))
+    with ailing(lost):
+        yield DETECTION_S
+        elections = cluster.elections
+        yield DETECTION_S
+        yield from stage.expect(lambda: cluster.elections == elections, 0.0, "LeadersSettle: a leader changed again")
+    for machine in lost:
+        del names[machine.host]
 
 
 @script

@@ -33,6 +33,7 @@ class NodeCluster(Cluster):
 
     def __init__(self, seed: str, scenario: Scenario, probes: Probes) -> None:
         super().__init__(seed, scenario, probes)
+        self.world.network.shows_ip_addresses = True
         self.machines: list[Machine] = []
         """Those that exist, whether they are on or off."""
         self.launched: list[Process] = []

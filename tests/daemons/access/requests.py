@@ -63,7 +63,7 @@ PIN        | user               | 6=snapshot_release
 INSPECT    | monitor filtered   | 1=sizes 2=hot 3=slow 4=clients 8=events
 INSPECT    | user filtered      | 5=locks
 INSPECT    | user               | 6=lock 7=lock
-NODES      | node key           | 1=init 2=init 4=node_report 10=dial_back 11=forward_redis
+NODES      | node key           | 1=init 2=init 4=node_report 10=dial_back 11=forward_redis 13=dial_peer
 NODES      | node key audited   | 3=init
 NODES      | monitor            | 5=nodes
 NODES      | admin audited      | 6=scale 7=decommission 8=repair 9=drain 12=scale
@@ -202,6 +202,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.NODES, [NodesOp.DRAIN, "a:7000"])),
         (ADMINS, (Verb.NODES, [NodesOp.REPLICAS, 5])),
         (NODES, (Verb.NODES, [NodesOp.DIAL_BACK, None])),
+        (NODES, (Verb.NODES, [NodesOp.DIAL_PEER, 1])),
         (NODES, (Verb.NODES, [NodesOp.FORWARD_REDIS, ["c:1", "a:6379", "admin"]])),
         (ADMINS, control(op.SECRET, "other", bytes(32), False)),
         (ADMINS, control(op.ALLOW, "other", READ, b"")),

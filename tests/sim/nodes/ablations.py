@@ -260,6 +260,16 @@ def any_failed_dial_moves_the_leader(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(reachability, "own_fault", own_fault)
 
 
+def leader_asks_only_by_name(patch: pytest.MonkeyPatch) -> None:
+    dial = reachability.Reachability._dial
+    patch.setattr(reachability.Reachability, "_dial", lambda self, member, via="": dial(self, member))
+
+
+def followers_dial_only_the_leader(patch: pytest.MonkeyPatch) -> None:
+    ask = reachability.Reachability._ask
+    patch.setattr(reachability.Reachability, "_ask", lambda self, member, _: ask(self, member, reachability.DialBack()))
+
+
 def fullest_disk_stops_writes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(disk_reserve, "fullest_needed", lambda known, quorum: min(known, key=lambda each: each.room))
 
@@ -455,6 +465,14 @@ ABLATIONS = {
     ),
     "any failed dial moves the leader": Ablation(
         any_failed_dial_moves_the_leader, NAME_SERVER, "CommonCauseMovesNothing"
+    ),
+    "leader without a resolver can't ask its followers": Ablation(
+        leader_asks_only_by_name,
+        directed("break_resolver", machines=3, seconds=100, repair_after_s=300),
+        "BrokenResolverEndsLeadership",
+    ),
+    "followers' wrong names are blamed on the leader": Ablation(
+        followers_dial_only_the_leader, directed("lose_names", machines=3, seconds=50), "LeadersSettle"
     ),
     "unreachable follower counts as healthy": Ablation(
         returning(reachability.Reachability, "unreachable", ()), WRONG_NAME, "UnreachableIsRepaired"
