@@ -82,9 +82,6 @@ _KNOWN_DEFECTS = """\
   until compaction has removed the [deleted keys](../using/python.md#large-deletions).
 - **A job can overrun its soft time limit.** If the limit's exception is raised while the SDK is logging, Python may
   discard it. Set a [hard time limit](../using/python.md#time-limits) too.
-- **An aborted transaction can leave keys locked for a few seconds.** If a group is unreachable during the abort, the
-  blocking Python client doesn't try again to [release the locks](../using/python.md#transactions), so they stay until
-  they expire.
 - **One unreachable daemon disconnects all Pub/Sub subscribers**, because they
   [may have missed a message](../using/redis.md#pubsub). They are disconnected again when that daemon returns.
 - **Backups in [object storage](../operating/backup.md#object-storage) have three weaknesses:**

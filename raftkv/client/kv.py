@@ -765,7 +765,10 @@ class RaftKV:
         return self._cluster.unsettled_writes(of)
 
     async def close(self) -> None:
-        """Close the connections. Requests in progress fail."""
+        """Close the connections. Requests in progress fail.
+
+        If an aborted transaction's locks couldn't be released yet, first keep trying for up to 5 s.
+        """
         await self._cluster.close()
 
     def __await__(self) -> Generator[Any, None, RaftKV]:

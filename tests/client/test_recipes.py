@@ -221,11 +221,11 @@ def test_a_late_renewal_counts_from_its_first_send(rig):
 
 
 @pytest.mark.parametrize("applies", [False, True])
-def test_an_unknown_release_is_no_error_and_the_key_expires(rig, applies):
+def test_an_unknown_release_is_no_error_and_is_repeated(rig, applies):
     holder, waiter = rig.holder(), rig.waiter()
     spy(holder.kv, "delete", unknown=True, applies=applies)
     holder.release()
-    assert waiter.wait().entered_s - holder.entered_s == pytest.approx(0 if applies else TTL_S, abs=0.1)
+    assert waiter.wait().entered_s - holder.entered_s == pytest.approx(0, abs=0.1)
 
 
 # ---- cancellation

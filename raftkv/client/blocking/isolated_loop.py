@@ -32,14 +32,15 @@ class _Selector(selectors._PollLikeSelector):
 
 
 class IsolatedLoop(BaseSelectorEventLoop):
-    """Calls `on_wake` after another thread has called `wake`."""
+    """Calls `on_wake` after another thread has called `wake`. `Cluster.release_later` calls `on_release`."""
 
     # Python discards an exception that a signal handler raises during a finalizer. So no Python code must run when the
     # program's thread drops a generator or a task. The SDK's generators need no cleanup.
     _asyncgen_firstiter_hook = _asyncgen_finalizer_hook = None
 
-    def __init__(self, on_wake: Callable[[], None]) -> None:
+    def __init__(self, on_wake: Callable[[], None], on_release: Callable[[asyncio.Task[None], float], None]) -> None:
         self._on_wake = on_wake
+        self.on_release = on_release
         self.reports: deque[Callable[[], object]] = deque(maxlen=REPORTS_MAX)
         """What `calls.report` has left for a caller's thread."""
         super().__init__(_Selector())

@@ -1,13 +1,14 @@
 """`Runner`: runs the coroutines of one `SyncRaftKV` or `SyncControllers` in a background thread (decision 29).
 
-The thread exists only while a request is in flight, or something needs renewals or polls. Signal handlers and greenlets
-never run in it, so they can't interrupt the protocol. A caller only appends to a queue, and waits. It holds no lock, so
-an exception may interrupt it anywhere.
+The thread exists only while a request is in flight, or something needs renewals, polls or a release. Signal handlers
+and greenlets never run in it, so they can't interrupt the protocol. A caller only appends to a queue, and waits. It
+holds no lock, so an exception may interrupt it anywhere.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextvars
 import os
 import sys
@@ -15,6 +16,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
+from time import monotonic, sleep
 from typing import Any, Protocol, TypeVar
 
 from raftkv.client import forks
@@ -92,6 +94,16 @@ class _Request:
 
 
 _current: contextvars.ContextVar[_Request] = contextvars.ContextVar("blocking request")
+_exit_deadlines: dict[asyncio.Task[None], float] = {}
+os.register_at_fork(after_in_child=_exit_deadlines.clear)
+
+
+@atexit.register
+def _await_releases() -> None:
+    """The interpreter would stop the background threads, and leave an aborted transaction's keys locked."""
+    with Suppress(KeyboardInterrupt):
+        while monotonic() < max(_exit_deadlines.copy().values(), default=0.0):
+            sleep(POLL_S)
 
 
 class Runner:
@@ -106,7 +118,7 @@ class Runner:
     def _begin(self) -> None:
         self.inside: set[int] = set()
         """The `caller_id` of each caller that is in `run`, or in the `Shortcut`."""
-        self._loop = IsolatedLoop(self._drain)
+        self._loop = IsolatedLoop(self._drain, self._keep_for_release)
         self._inbox: deque[Callable[[], object]] = deque()
         self._threads: set[NativeThread] = set()
         """The background threads that may not have exited yet."""
@@ -277,6 +289,13 @@ class Runner:
         if until not in self._kept:
             self._check_owner(until, weakref.ref(owner), stop)
             until.add_done_callback(self._on_released)
+
+    def _keep_for_release(self, release: asyncio.Task[None], exit_delay_s: float) -> None:
+        """Keep the loop running until `release` is done. It may delay the program's exit by `exit_delay_s`."""
+        self._check_owner(release, lambda: release, release.cancel)
+        release.add_done_callback(self._on_released)
+        _exit_deadlines[release] = monotonic() + exit_delay_s
+        release.add_done_callback(_exit_deadlines.pop)
 
     def _check_owner(self, until: asyncio.Future[Any], owner: Callable[[], object], stop: Callable[[], object]) -> None:
         self._kept[until] = self._loop.call_later(LOOK_S, self._check_owner, until, owner, stop)

@@ -33,7 +33,7 @@ from raftkv.protocol.errors import (
     Timeout,
     Unavailable,
 )
-from raftkv.protocol.limits import CONNECT_TIMEOUT_S, ID_BYTES, PIN_RENEWAL_S
+from raftkv.protocol.limits import CONNECT_TIMEOUT_S, ID_BYTES, PIN_IDLE_S, PIN_RENEWAL_S
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.coordinators import CoordinateSnapshot
 from raftkv.protocol.requests.pins import Cut, ShardList, SnapshotOpen, SnapshotRelease
@@ -132,24 +132,40 @@ class Pins:
         self.renewal.cancel()
 
     async def release(self) -> None:
-        """Drop the pins. Those of a group that doesn't answer soon expire."""
+        """Drop the pins. If a group doesn't answer soon, keep trying in the background."""
         cluster = self._cluster
         cluster.reset_after_fork()
         if self._stop not in cluster.on_close:
             return
         self._stop()
+        pinned = dict.fromkeys(self._shard_of)
 
         async def release(gid: int) -> None:
             call = cluster.call("release of a snapshot", timeout_s=RELEASE_S)
             request = SnapshotRelease(self._cut.token)
-            with suppress(RaftKVError):
+            try:
                 if gid in self._holders:
                     channel = await cluster.pool.get(self._holders[gid], timeout_s=RELEASE_S)
                     await channel.request(*encode(request), timeout_s=RELEASE_S)
                 else:
                     await cluster.caller.ask(call, partial(self._route, gid=gid), request, list)
+            except RaftKVError as error:
+                if isinstance(error, (Unavailable, ConnectionLost, Busy)):
+                    return
+            del pinned[gid]
 
-        await gather_ordered(map(release, self._shard_of), GROUPS_AT_ONCE)
+        async def keep_releasing() -> None:
+            while pinned:
+                await asyncio.sleep(RELEASE_S)
+                await gather_ordered(map(release, list(pinned)), GROUPS_AT_ONCE)
+
+        try:
+            await gather_ordered(map(release, self._shard_of), GROUPS_AT_ONCE)
+        except asyncio.CancelledError:
+            cluster.release_later(keep_releasing, PIN_IDLE_S)
+            raise
+        if pinned:
+            cluster.release_later(keep_releasing, PIN_IDLE_S)
 
 
 async def pin(cluster: Cluster, timeout_s: float | None = None) -> Pins:

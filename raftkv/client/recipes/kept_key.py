@@ -223,19 +223,32 @@ class KeptKey:
         self._valid_from_s = -math.inf
 
     async def _release(self, within_s: float) -> None:
-        """Try to delete the key if it is this holder's. If that fails, the key expires.
-
-        The delete comes first even if the version is unknown: a read could overtake a write that is still in flight.
-        """
-        with contextlib.suppress(TimeoutError, RaftKVError):
+        """Delete the key if it is this holder's. If that fails for now, keep trying in the background."""
+        try:
             async with asyncio.timeout(within_s):
-                while True:
-                    try:
-                        await self._store.delete(self.key, if_version=self._version)
-                        return
-                    except VersionMismatch:
-                        if not await self._verify():
-                            return
+                await self._delete(self._verify)
+        except (TimeoutError, *TRANSIENT):
+            self._is_unsure = False  # from now on, a newer version with the same value may be a successor's
+            self._store._cluster.release_later(self._keep_releasing, self.ttl_s)
+        except RaftKVError:
+            pass  # the key expires
+
+    async def _keep_releasing(self) -> None:
+        with contextlib.suppress(RaftKVError):
+            while True:
+                with contextlib.suppress(*TRANSIENT):
+                    return await self._delete(self._is_ours)
+                await asyncio.sleep(RETRY_S)
+
+    async def _delete(self, is_ours: Callable[[], Awaitable[bool]]) -> None:
+        """The delete comes first even if the version is unknown: a read could overtake a write that is in flight."""
+        while True:
+            try:
+                await self._store.delete(self.key, if_version=self._version)
+                return
+            except VersionMismatch:
+                if not await is_ours():
+                    return
 
     async def _is_ours(self) -> bool:
         """Read the key, and adopt its version if it is still this holder's: a renewal may have applied unnoticed."""

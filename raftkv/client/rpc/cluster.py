@@ -7,7 +7,7 @@ import contextlib
 import math
 import os
 import random
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from sys import modules
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 from raftkv.client import forks
 from raftkv.client.direct import attempt_timeout_s
 from raftkv.client.rpc.calls import Caller, log
-from raftkv.client.rpc.deadlines import as_seconds
+from raftkv.client.rpc.deadlines import as_seconds, set_task_deadline
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
@@ -115,6 +115,8 @@ class Cluster:
         self.sessions = Sessions(rng)
         self.on_close: dict[Callable[[], object], None] = {}
         """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
+        self._releases: dict[asyncio.Task[None], bool] = {}
+        """The tasks of `release_later`, and whether `close` waits for each."""
         self.shared_polls: dict[Hashable, list[Any]] = {}
         """For each selection of keys and each group, the watches that have a poll in flight, which others may join."""
         self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
@@ -220,14 +222,37 @@ class Cluster:
         writes = list(self._unsettled.items())
         return [call.what for call, task in writes if call.may_have_applied and of in (None, task)]
 
-    async def close(self) -> None:
+    def release_later(
+        self, release: Callable[[], Coroutine[Any, Any, object]], expires_s: float, *, is_awaited: bool = False
+    ) -> None:
+        """Retry a failed release in the background, until what it releases has expired anyway."""
+
+        async def run() -> None:
+            set_task_deadline(None)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(expires_s):
+                    await release()
+
+        if not self.pool.closed:
+            loop = asyncio.get_running_loop()
+            task = loop.create_task(run(), name="release")
+            self._releases[task] = is_awaited
+            task.add_done_callback(self._releases.pop)
+            if on_release := getattr(loop, "on_release", None):  # the blocking client's loop would stop
+                on_release(task, expires_s if is_awaited else 0.0)
+
+    async def close(self, *, awaits_releases: bool = True) -> None:
         self.reset_after_fork()
         self.caller.running_loop()
-        self.pool.closed = True  # before the first wait, so that nothing joins `on_close` later
-        for stop in list(self.on_close):
-            stop()
-        await self.router.close()
-        await self.pool.close()
+        try:
+            if awaits_releases and (awaited := [task for task, is_awaited in self._releases.items() if is_awaited]):
+                await asyncio.wait(awaited)
+        finally:
+            self.pool.closed = True  # before the next wait, so that nothing joins `on_close` later
+            for stop in [*self.on_close, *(task.cancel for task in self._releases)]:
+                stop()
+            await self.router.close()
+            await self.pool.close()
 
     def _send(self, call: Call, command: SessionCommand, result_type: type[T]) -> Awaitable[T]:
         encoded, shard = command.encode(), command.shard

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
-from raftkv.client.blocking.isolated_loop import IsolatedLoop
 from raftkv.client.rpc.cluster import Cluster, bad_reply, result_of
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
@@ -100,20 +100,18 @@ class Locks:
     async def release(self) -> None:
         """Release all locks, because the transaction ends without a commit.
 
-        A release that fails is retried in the background, because other transactions may wait for the locks. The
-        blocking client's loop stops when it is idle, so there the locks are left to expire.
+        A release that fails is retried in the background, because other transactions may wait for the locks.
         """
         self.end()
-        shards = self.shards
-        released = await gather_ordered([self._release(shard, RELEASE_S) for shard in shards], SHARDS_AT_ONCE)
+        held = self.shards
+        try:
+            released = await gather_ordered([self._release(shard, RELEASE_S) for shard in held], SHARDS_AT_ONCE)
+        except asyncio.CancelledError:
+            self._release_later(held)
+            raise
         self._requested.clear()  # only now: if this task is cancelled, the end of the `with` block releases them
-        loop = asyncio.get_running_loop()
-        if not all(released) and not self._cluster.pool.closed and not isinstance(loop, IsolatedLoop):
-            held = [shard for shard, is_released in zip(shards, released, strict=True) if not is_released]
-            task = loop.create_task(self._retry_releases(held), name="release of locks")
-            on_close, cancel = self._cluster.on_close, task.cancel
-            on_close[cancel] = None
-            task.add_done_callback(lambda _: on_close.pop(cancel, None))
+        if not all(released):
+            self._release_later([shard for shard, is_released in zip(held, released, strict=True) if not is_released])
 
     def end(self) -> None:
         """Stop the heartbeats, and make the pending calls of `take` raise Aborted.
@@ -133,8 +131,11 @@ class Locks:
             self._cluster.on_close.pop(self.stop, None)
             task.cancel()
 
-    async def _retry_releases(self, shards: list[int]) -> None:
-        await gather_ordered((self._release(shard, RELEASE_RETRIES_S) for shard in shards), SHARDS_AT_ONCE)
+    def _release_later(self, shards: list[int]) -> None:
+        releases = (self._release(shard, RELEASE_RETRIES_S) for shard in shards)
+        self._cluster.release_later(
+            partial(gather_ordered, releases, SHARDS_AT_ONCE), RELEASE_RETRIES_S, is_awaited=True
+        )
 
     async def _release(self, shard: int, timeout_s: float) -> bool:
         set_task_deadline(None)  # even if the caller has gone, other transactions wait for the locks

@@ -101,7 +101,7 @@ class RemoteStore:
     async def close(self) -> None:
         """Fail the requests in flight, and refuse further ones."""
         self._is_closed = True
-        await self._kv.close()
+        await self._kv._cluster.close(awaits_releases=False)
 
     def attempt(self, batch: Batch) -> None:
         """Load, run and commit a batch."""
