@@ -255,6 +255,8 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
         return None  # see `commands/data/key_hints.py`
     if result is None and form != "json" and sys.stdout.isatty():
         return None  # `oneshot.py` says that the key is missing
+    if name == "get" and sys.stdout.isatty() and not _is_printable(key + b" " + (result or b"")):
+        return None  # the printer escapes it
     if name == "delete" and form == "table" and sys.stdout.isatty():
         return b"1 key deleted\n" if result else b"0 keys deleted\n"
     if name != "get" and form != "json":
@@ -274,6 +276,10 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
     import json
 
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
+
+
+def _is_printable(data: bytes) -> bool:
+    return data.decode("utf-8", "surrogateescape").isprintable()
 
 
 def _print_and_exit(output: bytes, status: int, *, is_write: bool) -> None:

@@ -7,6 +7,7 @@ writes.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Self
 from unicodedata import category, east_asian_width
@@ -39,7 +40,26 @@ KEY_COLUMNS = 24
 """The width of the key column when pairs are streamed, except on a terminal."""
 
 OutputLines = Iterable[str | bytes]
-"""Lines of output without their line ends. Bytes are written unchanged, whatever they hold."""
+"""Lines of output without their line ends. Bytes are written unchanged, except to a terminal."""
+
+UNICODE_CONTROLS = (*range(0x80, 0xA0), 0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+"""The C1 controls, the line and paragraph separators, and the characters that reorder text."""
+_FOR_TERMINALS = {
+    **{chr(code): f"\\x{code:02x}" for code in range(0x20) if chr(code) not in "\t\n"},
+    **{chr(code): f"\\u{code:04x}" for code in (0x7F, *UNICODE_CONTROLS)},
+}
+_CONTROL = re.compile(f"[{''.join(_FOR_TERMINALS)}]")
+
+
+class Coloured(bytes):
+    """A line whose only control sequences are RaftKV's own."""
+
+
+def for_terminal(line: bytes) -> bytes:
+    """Escape whatever a terminal would act on, except tabs and line feeds. JSON keeps its meaning."""
+    if isinstance(line, Coloured):
+        return line
+    return _CONTROL.sub(lambda found: _FOR_TERMINALS[found[0]], line.decode("utf-8", "backslashreplace")).encode()
 
 
 class Forms(Struct, frozen=True):
@@ -79,7 +99,10 @@ class Forms(Struct, frozen=True):
                 yield row
                 continue
             for part in row.in_window(columns) if isinstance(row, Row) else (row,):
-                yield (self.coloured(part) if colours and self.coloured is not None else part).encode()
+                if colours and self.coloured is not None and not _CONTROL.search(part):
+                    yield Coloured(self.coloured(part).encode())
+                else:
+                    yield part.encode()
 
 
 def _json(value: Mapping[str, Any]) -> bytes:

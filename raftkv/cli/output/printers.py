@@ -1,7 +1,8 @@
 """Writes results to standard output, and notices and errors to standard error (`note`).
 
 Standard output carries data only. Each result is flushed before the next command is read, so that another program can
-drive a script line by line. The output formats are in `forms.py`.
+drive a script line by line. The output formats are in `forms.py`. On a terminal, control characters are escaped in all
+of them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from functools import partial
 from typing import IO, Any, BinaryIO
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
-from raftkv.cli.output.forms import Forms, PairRow
+from raftkv.cli.output.forms import Forms, PairRow, for_terminal
 from raftkv.cli.output.results import DoneSoFar, Feed, Lines, Missing, Nothing, Outcome, Pairs, Result, Text, Values
 from raftkv.client.access import SECRET_PREFIX
 from raftkv.client.settings import OUTPUTS
@@ -43,6 +44,7 @@ class Printer:
         self.output = output
         self.nil = nil  # the shell shows a missing key as (nil)
         self._stream = stream
+        self._is_terminal = stream.isatty()
         self._colours = colours_wanted(stream, os.environ)
 
     async def show(
@@ -55,7 +57,7 @@ class Printer:
         """
         form = output or self.output
         columns = None
-        if form == "table" and self._stream.isatty():
+        if form == "table" and self._is_terminal:
             import shutil
 
             columns = shutil.get_terminal_size().columns
@@ -95,7 +97,7 @@ class Printer:
                 lines = forms.lines(result, form, colours=self._colours, columns=columns)
                 self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
         finally:  # also after an error, whose message may say how to resume after the printed output
-            self._write([bytes(pending)], b"")
+            self._write_bytes(bytes(pending))
             self._write(release())
             self._flush()
         if isinstance(result, DoneSoFar):
@@ -114,8 +116,13 @@ class Printer:
         except OSError as error:
             raise _write_error(error) from None
 
+    def _joined(self, lines: Iterable[bytes], terminator: bytes) -> bytes:
+        return b"".join([line + terminator for line in (map(for_terminal, lines) if self._is_terminal else lines)])
+
     def _write(self, lines: Iterable[bytes], terminator: bytes = b"\n") -> None:
-        data = b"".join([line + terminator for line in lines])
+        self._write_bytes(self._joined(lines, terminator))
+
+    def _write_bytes(self, data: bytes) -> None:
         if not data:
             return
         try:
@@ -125,8 +132,7 @@ class Printer:
 
     async def _write_when_ready(self, lines: Iterable[bytes], terminator: bytes, pending: bytearray) -> None:
         """Like `_write`, but leave the last few bytes in `pending`. An error or a cancellation discards them."""
-        for line in lines:
-            pending += line + terminator
+        pending += self._joined(lines, terminator)
         if len(pending) >= select.PIPE_BUF:
             from raftkv.cli.output.backpressure import drain
 

@@ -349,3 +349,25 @@ def test_a_stream_is_closed_when_its_reader_has_gone() -> None:
         assert closed
 
     asyncio.run(main())
+
+
+class _Terminal(BytesIO):
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("output", ["plain", "json", "table"])
+def test_a_terminal_gets_no_control_character(output: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    text = "é\x1b[8m\r\x7f\x9b\u202e\u2066\u200f"
+    careless = replace(VALUE, terminal=lambda found: [found.value.decode()], coloured=lambda line: f"\x1b[1m{line}")
+    for forms in (VALUE, careless):
+        terminal, pipe = _Terminal(), BytesIO()
+        for stream in (terminal, pipe):
+            asyncio.run(Printer(output, stream).show(Found(text.encode(), text.encode(), 1), forms))
+        shown = terminal.getvalue().decode()
+        assert shown.removesuffix("\n").isprintable() and "é" in shown
+        if output == "json":
+            assert json.loads(shown) == json.loads(pipe.getvalue())
+        elif output == "plain":
+            assert pipe.getvalue() == f"{text}\n".encode()
