@@ -1,6 +1,7 @@
 """Opens a value in the user's editor, as git opens a commit message.
 
-The value is written unchanged to a temporary file that only its owner can read, so binary data is preserved.
+The value is written unchanged to a temporary file that only its owner can read, so binary data is preserved. Its
+directory is removed afterwards, with the editor's undo, swap and backup files, which hold the value too.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import re
 import shutil
 import signal
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
@@ -42,12 +44,12 @@ async def edit(key: bytes, value: bytes, editor: str, *, may_read_stdin: bool) -
 
     Most editors add a newline to a text that has none, so that newline is removed.
     """
-    path = _new_file(key, value)
-    try:
+    with _writing():
+        directory = tempfile.TemporaryDirectory(prefix="raftkv-", ignore_cleanup_errors=True)
+    with directory:
+        path = _new_file(key, value, directory.name)
         status = await _run(editor, path, may_read_stdin)
         edited = value if status and not path.exists() else _read(path)
-    finally:
-        path.unlink(missing_ok=True)
     if status:
         if edited != value:
             keep(key, edited)
@@ -91,16 +93,22 @@ async def _run(editor: str, path: Path, may_read_stdin: bool) -> int:
     return os.waitstatus_to_exitcode(ended[1])
 
 
-def _new_file(key: bytes, value: bytes) -> Path:
+def _new_file(key: bytes, value: bytes, directory: str | None = None) -> Path:
     """Write `value` to a new file that only its owner can read."""
     extension = _EXTENSION.search(key)
-    try:
-        descriptor, name = tempfile.mkstemp(prefix="raftkv-", suffix=extension[0].decode() if extension else ".txt")
+    with _writing():
+        descriptor, name = tempfile.mkstemp(extension[0].decode() if extension else ".txt", "raftkv-", directory)
         with os.fdopen(descriptor, "wb") as file:
             file.write(value)
+    return Path(name)
+
+
+@contextmanager
+def _writing() -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise LocalFailure(f"can't write a temporary file: {error.strerror}; set TMPDIR to another directory") from None
-    return Path(name)
 
 
 def _read(path: Path) -> bytes:

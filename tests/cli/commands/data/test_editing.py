@@ -98,3 +98,9 @@ def test_editor_with_arguments_may_survive_ctrl_c(variables: dict[str, str]) -> 
     screen.child.send("\x03")
     assert screen.wait_for_end() == 0
     assert kv(variables, "get", "survived").stdout == "new\n"
+
+
+def test_side_files_of_the_editor_are_removed(variables: dict[str, str], tmp_path: Path) -> None:
+    editor = 'echo secret > "$1"; cp "$1" "$1~"; cp "$1" "${1%/*}/.undo"'
+    assert kv(variables, "edit", "edit/side-files", editor=editor).returncode == 0
+    assert not list(tmp_path.iterdir())
