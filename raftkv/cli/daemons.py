@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -13,7 +14,7 @@ from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.printers import settle_stdout
 from raftkv.cli.tls_files import TLS_OPTIONS, daemon_tls
 from raftkv.cli.written_path import WrittenPath
-from raftkv.client.settings import parse_controllers, parse_seconds
+from raftkv.client.settings import SCRUB_INTERVAL_DAYS_MAX, parse_controllers, parse_seconds
 from raftkv.daemons.options import (
     CACHE_BYTES_DEFAULT,
     HEARTBEAT_MS_DEFAULT,
@@ -75,16 +76,16 @@ class AddressesType(click.ParamType[tuple[str, ...]]):
 
 
 class Seconds(click.ParamType[float]):
-    """The type of an option that takes a duration of at most a day, and makes seconds of it."""
+    """The type of an option that takes a duration, and makes seconds of it."""
 
     name = "SECONDS"
 
-    def __init__(self, *, may_be_zero: bool = False) -> None:
-        self._may_be_zero = may_be_zero
+    def __init__(self, *, may_be_zero: bool = False, days_max: int = 1) -> None:
+        self._parse = partial(parse_seconds, may_be_zero=may_be_zero, days_max=days_max)
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
-            return value if isinstance(value, float) else parse_seconds(str(value), may_be_zero=self._may_be_zero)
+            return value if isinstance(value, float) else self._parse(str(value))
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
@@ -177,9 +178,9 @@ def _replica_options(function: F) -> F:
         option(
             "--scrub-interval",
             "scrub_interval_s",
-            type=Seconds(),
+            type=Seconds(days_max=SCRUB_INTERVAL_DAYS_MAX),
             default=f"{SCRUB_INTERVAL_S_DEFAULT:g}",
-            help="Pause between scrubs, which check the data directory for damage.",
+            help=f"Pause between scrubs, which check the data directory for damage; up to {SCRUB_INTERVAL_DAYS_MAX}d.",
         ),
         option("--scrub-bytes-per-s", type=int, default=SCRUB_BYTES_PER_S_DEFAULT, help="Rate limit for scrubs."),
         option(

@@ -230,10 +230,13 @@ def _addresses(value: Any) -> tuple[str, ...]:
     return parse_controllers(",".join(texts))
 
 
-def _seconds(value: Any) -> float:
+SCRUB_INTERVAL_DAYS_MAX = 365
+
+
+def _seconds(value: Any, days_max: int = 1) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         raise ValueError(f'{value!r} is not a duration; use seconds, such as 10 or 0.5, or "500ms"')
-    return parse_seconds(str(value))
+    return parse_seconds(str(value), days_max=days_max)
 
 
 def parse_output(value: Any) -> str:
@@ -276,7 +279,8 @@ DAEMON_KEYS = {
     **dict.fromkeys(("reads", "log_level", "log_format", "cluster_key", "tls_mode", "tls_clients"), _text),
     **dict.fromkeys(("notify_keyspace_events", "redis_mode", "redis_errors", "auth", "audit_log", "zone"), _text),
     **dict.fromkeys(("listen", "advertise", "metrics_listen", "redis_listen", "data_dir"), _text),
-    **dict.fromkeys(("election_timeout", "heartbeat_interval", "slow_threshold", "scrub_interval"), _seconds),
+    **dict.fromkeys(("election_timeout", "heartbeat_interval", "slow_threshold"), _seconds),
+    "scrub_interval": lambda value: _seconds(value, SCRUB_INTERVAL_DAYS_MAX),
     **dict.fromkeys(("scrub_bytes_per_s", "max_replicas"), _number),
     "redis_timeout": _seconds,
     "replace_previous": _boolean,
@@ -301,11 +305,11 @@ def age_text(age_ms: int) -> str:
     return f"{minutes}m{seconds:02}s" if minutes else f"{seconds}s"
 
 
-def parse_seconds(text: str, *, may_be_zero: bool = False) -> float:
-    """Convert a timeout or an interval of at most a day to seconds. Raises ValueError."""
+def parse_seconds(text: str, *, may_be_zero: bool = False, days_max: int = 1) -> float:
+    """Convert a timeout or an interval to seconds. Raises ValueError."""
     from raftkv.protocol.durations import DAY_S, parse_duration
 
-    return parse_duration(text, DAY_S, may_be_zero=may_be_zero)
+    return parse_duration(text, days_max * DAY_S, may_be_zero=may_be_zero)
 
 
 def parse_controllers(text: str) -> tuple[str, ...]:

@@ -259,3 +259,9 @@ def test_a_file_as_windows_saves_it_is_read(tmp_path: Path) -> None:
     text = '# settings\r\ncontrollers = ["h:1"]\r\n\r\n[daemon]\r\nlog_format = "json"'
     config = loaded(tmp_path, text.encode("utf-8-sig"))
     assert (config.client, config.daemon) == ({"controllers": ("h:1",)}, {"log_format": "json"})
+
+
+def test_the_scrub_interval_may_exceed_a_day(tmp_path: Path) -> None:
+    defaults = click_defaults(loaded(tmp_path, '[daemon]\nscrub_interval = "30d"'))["node"]
+    (option,) = [param for param in _command("node").params if param.name == "scrub_interval_s"]
+    assert defaults["scrub_interval_s"] == option.type("30d") == 30 * 86_400
