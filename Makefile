@@ -28,7 +28,7 @@ WORKERS ?= 2
 DAEMON_WORKERS ?= $(shell expr 2 \* $(WORKERS))
 MINUTES ?= 30
 PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
-# Runs only clients, because rocksdict and lupa have no builds for it.
+# Runs only clients, because rocksdict has no builds for it.
 CLIENT_PYTHON := 3.15
 PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS) $(CLIENT_PYTHON)))
 NEWEST := $(lastword $(PYTHON_VERSIONS))

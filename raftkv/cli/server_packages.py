@@ -21,6 +21,6 @@ def missing_packages(what: str, needed: tuple[str, ...] = (*STORAGE_PACKAGES, "l
     if (major, minor) < (3, 15):
         return f"{what} needs {missing}, which this installation lacks; reinstall raftkv with its dependencies"
     return (
-        f"{what} needs {missing}, which can't be installed on Python {major}.{minor}; "
+        f"{what} needs {missing}, which raftkv doesn't install on Python {major}.{minor}; "
         "run it from an installation of raftkv on Python 3.11 to 3.14"
     )

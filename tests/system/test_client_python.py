@@ -18,7 +18,7 @@ from tests.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 PYTHON = os.environ.get("RAFTKV_TEST_CLIENT_PYTHON", "")
-ADVICE = "can't be installed on Python 3.15; run it from an installation of raftkv on Python 3.11 to 3.14"
+ADVICE = "raftkv doesn't install on Python 3.15; run it from an installation of raftkv on Python 3.11 to 3.14"
 
 pytestmark = [pytest.mark.cluster, pytest.mark.skipif(not PYTHON, reason="`make test-install` runs this")]
 
