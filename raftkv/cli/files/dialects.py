@@ -8,8 +8,8 @@
   is therefore indistinguishable from the four characters `\\xff`.
 
 Nothing in a file tells `tsv` from `scan` or from a spreadsheet's tab-separated text, so without `--format` only the
-lines that have one reading are accepted. `tsv` and `text` are lossless. The encode and decode functions work on lines
-without line endings.
+lines that have one reading are accepted. `tsv` and `text` are lossless, and a spreadsheet finds no formula in them. The
+encode and decode functions work on lines without line endings.
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ from collections.abc import Callable, Iterator
 
 from raftkv.cli.files.records import Record, Unreadable, excerpt
 from raftkv.cli.lines import LineBuffer, LineTooLong
+from raftkv.cli.output.forms import UNICODE_CONTROLS
 from raftkv.cli.words import WordError, escape_exactly, show_word, unescape
 
 TEXT_HEADER = b"# raftkv text 1"
 UNDECLARED = "undeclared"
 """The dialect of lines that were given no --format."""
 _ANY_HEADER = re.compile(rb"# raftkv text \d+[ \r\n]*\Z")
-_EXPIRING = re.compile(rb"([^\t]*\t[^\t]*)\texpires_unix_ms=([0-9]{1,18})")
+_EXPIRING = re.compile(rb"([^\t]*+\t[^\t]*+)\texpires_unix_ms=([0-9]{1,18})")
 
 Pair = tuple[bytes, bytes, int | None]
 """Key, value, and when it expires, in Unix time, or None."""
@@ -33,7 +34,7 @@ Pair = tuple[bytes, bytes, int | None]
 
 def encode_tsv(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
     """Return a pair as a line of the dialect `tsv`, which has no place for its expiry."""
-    return escape_exactly(key) + b"\t" + escape_exactly(value)
+    return _without_formula(escape_exactly(key)) + b"\t" + _without_formula(escape_exactly(value))
 
 
 def decode_tsv(line: bytes) -> Pair:
@@ -44,7 +45,7 @@ def decode_tsv(line: bytes) -> Pair:
 
 def encode_text(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
     """Return a pair as a line of the dialect `text`."""
-    line = readable(key) + b"\t" + readable(value)
+    line = _without_formula(readable(key)) + b"\t" + _without_formula(readable(value))
     return line if expires_ms is None else line + b"\texpires_unix_ms=%d" % expires_ms
 
 
@@ -55,6 +56,18 @@ def decode_text(line: bytes) -> Pair:
         return decode_tsv(line)
     key, value, _ = decode_tsv(expiring[1])
     return key, value, int(expiring[2])
+
+
+_FORMULA = re.compile(rb'(?![-+](?:\d++\.?\d*+|\.\d++)(?:[eE][-+]?\d++)?\Z)[ "]*+[-+=@]')
+"""The beginning of a cell that a spreadsheet evaluates, after it has removed quotes and spaces; not a plain number."""
+_LATER_FORMULA = re.compile(rb'([,;][ "]*+)=')
+"""A spreadsheet may also split the line at commas and semicolons."""
+
+
+def _without_formula(field: bytes) -> bytes:
+    if _FORMULA.match(field):
+        field = b"\\x%02x%b" % (field[0], field[1:])
+    return _LATER_FORMULA.sub(rb"\1\\x3d", field) if ord("=") in field else field
 
 
 def has_expiry(line: bytes) -> bool:
@@ -134,7 +147,7 @@ def _scanned(match: re.Match[bytes]) -> bytes:
 
 _ESCAPES = {
     **{code: f"\\x{code:02x}" for code in (*range(0x20), 0x7F)},
-    **{code: "".join(f"\\x{byte:02x}" for byte in chr(code).encode()) for code in (*range(0x80, 0xA0), 0x2028, 0x2029)},
+    **{code: "".join(f"\\x{byte:02x}" for byte in chr(code).encode()) for code in UNICODE_CONTROLS},
     **{0xDC00 + byte: f"\\x{byte:02x}" for byte in range(0x80, 0x100)},  # bytes that aren't UTF-8
     **{ord("\\"): "\\\\", ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0: "\\0"},
 }

@@ -150,3 +150,20 @@ def test_any_bytes_are_pairs_or_say_why_not_however_they_arrive(dialect: str, da
         return found
 
     assert outcome(data) == outcome(data[:cut], data[cut:])
+
+
+@pytest.mark.parametrize(("encode", "decode"), [(encode_tsv, decode_tsv), (encode_text, decode_text)])
+def test_formulas_are_escaped_and_numbers_are_not(encode, decode) -> None:
+    escaped = {
+        b"=1+1": rb"\x3d1+1",
+        b"+A1": rb"\x2bA1",
+        b"-1+1": rb"\x2d1+1",
+        b"@SUM(A1)": rb"\x40SUM(A1)",
+        b" =1": rb"\x20=1",
+        b'"=1"': rb'\x22=1"',
+        b'a,=1;"=2"': rb'a,\x3d1;"\x3d2"',
+    }
+    plain = (b"-5", b"+1.5e-3", b"-.5", b"a=b", b"a@b", b'"a"', b"[1,-2]")
+    for field, written in {**escaped, **dict(zip(plain, plain, strict=True))}.items():
+        line = encode(field, field)
+        assert (line, decode(line)) == (written + b"\t" + written, (field, field, None))

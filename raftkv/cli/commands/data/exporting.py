@@ -123,7 +123,7 @@ async def _exported(
     omitted = prefix if form in _RELATIVE else b""
     outcome = "nothing was written" if form == DIRECTORY else "the output is incomplete"
     last: bytes | None = call.options.get("after")
-    number = size_bytes = skipped = 0
+    number = size_bytes = skipped = refused = 0
     skips = bool(call.options.get("skip_collections"))
     expiry = _no_expiry if call.options.get("drop_ttls") else expiry_in_files
     size_bytes_max = DOCUMENT_BYTES_MAX if form == "env" else math.inf
@@ -147,10 +147,18 @@ async def _exported(
                                         f"{call}: key {show_word(key)} has a TTL, which {form} can't store, so "
                                         f"{outcome}; use --format jsonl, or --drop-ttls to export it as a permanent key"
                                     )
-                                line = encode(key.removeprefix(omitted), found.value, expires_ms)
+                                try:
+                                    line = encode(key.removeprefix(omitted), found.value, expires_ms)
+                                except Unwritable as error:
+                                    _skip(session, call, key, error, form, outcome)
+                                    refused += 1
+                                    continue
                                 size_bytes += len(line) + 1
                                 if size_bytes > size_bytes_max:
-                                    raise Unwritable(f"env files are limited to {DOCUMENT_BYTES_MAX >> 20} MiB")
+                                    raise LocalFailure(
+                                        f"{call}: env files are limited to {DOCUMENT_BYTES_MAX >> 20} MiB, so "
+                                        f"{outcome}; use --format jsonl, or a longer PREFIX"
+                                    )
                                 lines.append(line)
                             elif skips:
                                 skipped += 1
@@ -161,7 +169,7 @@ async def _exported(
                                     "strings"
                                 )
                             done = key
-                    except (Unwritable, LocalFailure) as error:
+                    except LocalFailure as error:
                         failure = error
                     await ahead.settle()
                     if lines:
@@ -173,11 +181,6 @@ async def _exported(
                         raise failure
                     last, number = done, number + len(pairs)
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
-        except Unwritable as error:
-            lacks_slash = key.startswith(prefix + b"/") and prefix[-1:] not in (b"", b"/")
-            advice = "end PREFIX with /" if lacks_slash else "--format jsonl can store any key"
-            problem = f"can't export key {show_word(key)} to {form}: {error}"
-            raise LocalFailure(f"{call}: {problem}; {outcome}; {advice}") from None
         except asyncio.CancelledError:
             session.interrupt_advice = _resume_advice(call, last)
             raise
@@ -191,10 +194,25 @@ async def _exported(
             text = describe(error, controllers=session.settings.controllers)
             raise LocalFailure(f"{call}: {text}; {_resume_advice(call, last)}", exit_code_of(error)) from None
         except OSError as error:
+            if form == DIRECTORY:
+                raise
             problem = f"can't buffer a collection: {error.strerror}; set TMPDIR"
             raise LocalFailure(f"{call}: {problem}; {_resume_advice(call, last)}") from None
     if skipped:
         note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}")
+    if refused:
+        note(f"{session.settings.program}: {call}: skipped {count(refused, 'key')} that {form} can't store")
+
+
+def _skip(session: Session, call: Call, key: bytes, error: Unwritable, form: str, outcome: str) -> None:
+    """Report a key that the format can't represent. Raises LocalFailure unless the user has asked to skip it."""
+    prefix = call.words[0] if call.words else b""
+    problem = f"{call}: can't export key {show_word(key)} to {form}: {error}"
+    if not call.options.get("skip_refused"):
+        lacks_slash = key.startswith(prefix + b"/") and prefix[-1:] not in (b"", b"/")
+        advice = "--format jsonl can store any key, and --skip-refused skips such keys"
+        raise LocalFailure(f"{problem}; {outcome}; {'end PREFIX with /' if lacks_slash else advice}")
+    note(f"{session.settings.program}: {problem}; skipped")
 
 
 async def _read(
@@ -320,6 +338,7 @@ EXPORT = Command(
             completes="keys",
         ),
         Option(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
+        Option(("--skip-refused",), "list and skip the keys that env or --directory can't represent", variable=False),
         Option(("--drop-ttls",), "export keys that have a TTL as permanent keys", variable=False),
         Option(
             ("--no-snapshot",),
@@ -332,6 +351,7 @@ EXPORT = Command(
     "record, by which Import detects a truncated export. tsv, text and jsonl are lossless for binary data:\n"
     "tsv is KEY<TAB>VALUE in ASCII, with the escapes \\\\ \\n \\r \\t \\0 \\xHH for other bytes.\n"
     "text is like tsv, but leaves non-ASCII letters unescaped and includes expiry times.\n"
+    "Both also escape what a spreadsheet would take for a formula, such as the = of =1+1.\n"
     'jsonl is {"key": …, "value": …}, with {"b64": "…"} for non-UTF-8 data, and includes expiry times.\n'
     "env is NAME=VALUE, quoted for sh. env and --directory omit PREFIX, and fail at a key that they can't represent.\n"
     "Only jsonl can store hashes, lists, sets, sorted sets and streams; the other formats fail at such a key.\n"
