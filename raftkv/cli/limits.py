@@ -398,8 +398,8 @@ _FILES = (
     Limit("cli.files.nested.NESTING_MAX", "levels of nesting in TOML, YAML or a directory", "is nested more than"),
     Limit(
         "cli.files.nested.NODES_MAX",
-        "names and values in a YAML file; an alias counts as everything that it expands to",
-        "with its aliases expanded, the document has more than",
+        "names and values in a TOML or YAML file; an alias counts as everything that it expands to",
+        "the document has more than",
     ),
     Limit(
         "cli.files.nested.EXPANDED_BYTES_MAX",

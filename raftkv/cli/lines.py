@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import re
 
 CHUNK_BYTES = 64 * 1024
 LINE_BYTES_MAX = 8 * 1024 * 1024
@@ -78,6 +79,14 @@ class LineBuffer:
         """Return the complete lines without passing them, unless they exceed the limit of one line together."""
         end = 0 if self._skipping else self._buffer.rfind(b"\n", self._searched) + 1
         return io.BytesIO(self._buffer[:end]).readlines() if end <= LINE_BYTES_MAX else []
+
+    def lines_within(self, pattern: re.Pattern[bytes]) -> bytes:
+        """Pass and return the complete lines that a match of `pattern` covers."""
+        found = pattern.match(self._buffer, 0, self._buffer.rfind(b"\n", self._searched) + 1)
+        lines = bytes(self._buffer[: self._buffer.rfind(b"\n", 0, found.end() if found else 0) + 1])
+        if lines:
+            self.pass_over(len(lines))
+        return lines
 
     def pass_over(self, size_bytes: int) -> None:
         del self._buffer[:size_bytes]

@@ -75,13 +75,13 @@ class Collection(Value):
     expires_ms: int | None = None
     _read_s = 0.0
     kind = 0
-    chunks: list[list[Any]] | None = None
+    chunks: Iterable[list[Any]] | None = None
     """The elements, as `machines/collections/copying.py` has them, if the client holds them instead of a server."""
     work_bytes = 0
     """What writing the `chunks` counts in a transaction's `Budget`."""
 
     @classmethod
-    def of(cls, kind: int, chunks: list[list[Any]], ttl_s: float | None) -> Collection:
+    def of(cls, kind: int, chunks: Iterable[list[Any]], ttl_s: float | None) -> Collection:
         """Return a collection that is not stored yet."""
         made = cls(b"", 0)
         made.kind, made.chunks, made.ttl_s, made._read_s = kind, chunks, ttl_s, time.time()

@@ -6,6 +6,8 @@ Neither class reads or writes a file outside its directory.
 from __future__ import annotations
 
 import asyncio
+import errno
+import math
 import os
 import stat
 from collections import deque
@@ -20,6 +22,7 @@ from raftkv.cli.files.records import Record, Unreadable, Unwritable, too_large
 from raftkv.cli.lines import CHUNK_BYTES
 from raftkv.cli.output.forms import printable
 from raftkv.cli.output.results import count
+from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 LINKED_ENTRIES_MAX = 20_000
@@ -51,7 +54,7 @@ class _File(NamedTuple):
             _check_file(status)
             if status.st_size > VALUE_BYTES_MAX:
                 return Record(self.key, None, 0, 0, 0, end, refusal=too_large("the file", status.st_size))
-            value = file.read()
+            value = file.read(VALUE_BYTES_MAX + 1)  # it may have grown, or be in /proc
             return Record(self.key, value, 0, 0, len(self.key) + len(value), end + len(value))
 
 
@@ -59,6 +62,7 @@ class Directory:
     """Reads the files below a directory in key order, with the interface of `PairFile`.
 
     `hidden` is `include` or `skip`. Without it, a hidden entry is refused, because it may hold secrets.
+    `keys_max` is the limit of a transaction, if one is to write all files.
     """
 
     has_distinct_keys = is_resumable = False
@@ -66,7 +70,7 @@ class Directory:
     line = 0
     database = None
 
-    def __init__(self, path: bytes, hidden: str | None = None) -> None:
+    def __init__(self, path: bytes, hidden: str | None = None, keys_max: float = math.inf) -> None:
         self.how = ""
         self.size_bytes = 0
         self.known: list[Record] = []
@@ -75,13 +79,14 @@ class Directory:
         self._read_bytes = 0
         self._skipped: set[str] = set()
         self._hidden = hidden
+        self._keys_max = keys_max
         self._hidden_paths: list[bytes] = []  # of the skipped entries, each with a final slash
 
     def position_of(self, record: Record) -> int:
         return record.end
 
     async def open(self) -> None:
-        """List the files, and check that each can be read. Raises Unreadable."""
+        """List the files, and check that each can be read. Raises Unreadable, TooLarge."""
         files: list[_File] = []
         pending = [_Entry(b"", self._root)]
         visited = linked = 0
@@ -108,6 +113,8 @@ class Directory:
                 self.known.append(files[-1].read(0))
             else:
                 self.size_bytes += status.st_size
+            if len(files) - len(self.known) > self._keys_max:
+                raise TooLarge("the number of the transaction's keys", int(self._keys_max))
         self._check_links(files)
         self._files.extend(sorted(files))
         skipped = f"; skipped {' and '.join(sorted(self._skipped))}" if self._skipped else ""
@@ -217,19 +224,22 @@ class DirectoryWriter:
                 0, f"it is not empty ({name}), and Export never overwrites files: use a new directory"
             )
         self._staging = tempfile.TemporaryDirectory(prefix=UNFINISHED, dir=path)
-        self._parents: list[str] = []  # of the previous file; in key order, no directory is entered twice
+        self._parents: list[str] = []  # the path that was created last; in key order, no directory is entered twice
 
     def add(self, name: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
         """Write one file, and return its content. Raises Unwritable."""
         *parents, last = parts = os.fsdecode(name).split("/")
         if b"\0" in name or any(part.lower() in ("", ".", "..", ".git") for part in parts):
             raise Unwritable("its path after PREFIX contains NUL, or a part that is empty, `.`, `..` or `.git`")
+        if any(part.startswith(UNFINISHED) for part in parts):
+            raise Unwritable(f"names that begin with {UNFINISHED} mark an unfinished export")
         if len(parts) > NESTING_MAX:
             raise Unwritable(f"its path is nested more than {NESTING_MAX} levels deep")
         try:
             for depth in range(1, len(parts)):
                 if parents[:depth] != self._parents[:depth]:
                     Path(self._staging.name, *parents[:depth]).mkdir(0o700)
+                    self._parents = parents[:depth]
             with open(Path(self._staging.name, *parents, last), "xb", opener=partial(os.open, mode=0o600)) as file:
                 file.write(value)
         except FileExistsError:
@@ -237,8 +247,9 @@ class DirectoryWriter:
                 "an earlier key is a file on its path, or has a name that the file system treats as equal"
             ) from None
         except OSError as error:
+            if error.errno not in (errno.ENAMETOOLONG, errno.EILSEQ, errno.EINVAL):  # a full disk isn't the key's fault
+                raise
             raise Unwritable(error.strerror) from None
-        self._parents = parents
         self.files += 1
         return value
 

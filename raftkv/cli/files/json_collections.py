@@ -142,7 +142,7 @@ def _element_of(kind: int, item: Any) -> list[Any]:
         if kind == HASH:
             return [_bytes_of(first), _bytes_of(second)]
         if kind == SORTED_SET and (type(second) is float or second in ("inf", "+inf", "-inf")):
-            return [_bytes_of(first), float(second)]
+            return [_bytes_of(first), score_of(second)]
         if kind == STREAM and type(second) is list and second and len(second) % 2 == 0:
             return [id_of(first), [_bytes_of(each) for each in second]]
     raise Unreadable(
@@ -154,6 +154,11 @@ def _element_of(kind: int, item: Any) -> list[Any]:
 def _bytes_of(item: Any) -> bytes:
     is_binary = type(item) is dict and list(item) == ["b64"]
     return base64.b64decode(item["b64"], validate=True) if is_binary else str.encode(item)
+
+
+def score_of(number: float | str | bytes) -> float:
+    """Return a score as a sorted set stores it: -0.0 becomes 0.0."""
+    return float(number) + 0.0
 
 
 def id_of(text: Any) -> bytes:

@@ -19,6 +19,8 @@ from collections.abc import Callable, Generator, Iterator
 from enum import Enum
 from typing import Any
 
+from msgspec import DecodeError, Raw
+from msgspec.json import decode as decode_json
 from msgspec.json import encode as encode_json
 
 from raftkv.cli.files.json_collections import Continuity, is_collection, part_in
@@ -58,6 +60,8 @@ def _refuse_constant(name: str) -> None:
 
 _DECODER = json.JSONDecoder(parse_int=float, parse_constant=_refuse_constant)
 """A number is stored as its text. Unlike `int`, `float` accepts any number of digits."""
+_TOO_DEEP = "the JSON is nested too deeply"
+_TOO_LONG = f"a value is longer than {LINE_BYTES_MAX} bytes"
 _SPACE = re.compile(r"[ \t\r\n]*")
 _REST_OF_NUMBER = re.compile(r"[-+.eE0-9]*\Z")
 """What may still belong to a number, if more text is to come. Behind any other value it only matches nothing."""
@@ -65,9 +69,9 @@ _LINE_ENDS = re.compile(r"[ \t\r]*(?:,[ \t\r]*)?(?:\n|\Z)")
 _LONGEST_TOKEN = 16
 """An error so near to the end of the text may be a token of which a part has arrived, such as `fal` or `\\u00`."""
 _LONG_CHARS = 1 << 20
-"""A value of which more has arrived is parsed again only when it is twice as long."""
-_OVERSIZED_CHARS = 7 * VALUE_BYTES_MAX
-"""A longer string exceeds a value's limit, even if each byte is an escape of six characters."""
+"""A value of which more has arrived is parsed only when it is complete: its objects may be 30 times its size."""
+_OVERSIZED_CHARS = 3 * VALUE_BYTES_MAX
+"""If a longer string makes an object too long, only that record is refused, instead of the rest of the file."""
 _IN_STRING = re.compile(r'(?:[^"\\\n]++|\\.)*+', re.DOTALL)
 
 Steps = Generator[None, None, Any]
@@ -77,11 +81,22 @@ Steps = Generator[None, None, Any]
 _BETWEEN = re.compile(r"[\s,\[]*")
 
 
+def _is_unfinished(text: str) -> bool:
+    """Return whether a text ends inside its first value. This creates no objects."""
+    try:
+        decode_json(text.rstrip("-+.eE0123456789"), type=Raw)
+    except (DecodeError, RecursionError) as error:
+        return "truncated" in str(error)
+    return False
+
+
 def first_objects(text: str, most: int) -> tuple[list[dict[str, Any]], str]:
     """Return the complete objects that a text or its array begins with, and the text after them."""
     found: list[dict[str, Any]] = []
     at = 0
     while len(found) < most and (between := _BETWEEN.match(text, at)) and text.startswith("{", between.end()):
+        if len(text) - at > _LONG_CHARS and _is_unfinished(text[between.end() :]):
+            break
         try:
             value, at = _DECODER.raw_decode(text, between.end())
         except (ValueError, RecursionError):
@@ -189,7 +204,7 @@ class JsonRecords:
         except Unreadable as error:
             raise Unreadable(str(error), line) from None
         except RecursionError:  # parts of it are parsed or quoted further down the stack
-            raise Unreadable("invalid JSON: the object is nested too deeply", line) from None
+            raise Unreadable(_TOO_DEEP, line) from None
         yield record
 
     def _member(self) -> Iterator[Record | None]:
@@ -250,6 +265,7 @@ class JsonRecords:
 
     def _value(self) -> Steps:
         """Read the value at the present position, and return it with its text."""
+        is_long = False
         while True:
             try:
                 value, end = _DECODER.raw_decode(self._text, self._at)
@@ -260,22 +276,35 @@ class JsonRecords:
                     self.line += self._text.count("\n", self._at, position)
                     self._at = position
                     raise self._error(error.msg) from None
-                if error.msg.startswith("Unterminated") and len(self._text) - error.pos > _OVERSIZED_CHARS:
-                    yield from self._shorten_string(error.pos + 1)
-                    continue
-            except (ValueError, RecursionError) as error:
+            except RecursionError:
+                raise Unreadable(_TOO_DEEP, self.line) from None
+            except ValueError as error:
                 raise self._error(str(error)) from None
             else:
                 if self._is_last or not _REST_OF_NUMBER.match(self._text, end):
                     text = self._text[self._at : end]
-                    self.line += text.count("\n")
+                    self.line += text.count("\n") if "\n" in text else 0  # searching is much faster
                     self._at = end
                     return value, text
-            arrived = len(self._text) - self._at
-            if arrived > LINE_BYTES_MAX:
-                raise Unreadable(f"a value is longer than {LINE_BYTES_MAX} bytes", self.line)
+            if is_long and len(self._text) - self._at > LINE_BYTES_MAX:  # it is malformed only for msgspec
+                raise Unreadable(_TOO_LONG, self.line)
             yield
-            while arrived > _LONG_CHARS and len(self._text) < 2 * arrived and not self._is_last:
+            if is_long := len(self._text) - self._at > _LONG_CHARS:
+                yield from self._long_value()
+
+    def _long_value(self) -> Steps:
+        """Wait until the value at the present position is complete or malformed, or the text ends."""
+        while _is_unfinished(text := self._text[self._at : self._at + LINE_BYTES_MAX]):
+            if len(text) == LINE_BYTES_MAX:
+                text = text.replace("\\\\", "__").replace('\\"', "__")  # each remaining quote opens or closes a string
+                start = text.rfind('"') + 1
+                if text.count('"') % 2 == 0 or len(text) - start <= _OVERSIZED_CHARS:
+                    raise Unreadable(_TOO_LONG, self.line)
+                yield from self._shorten_string(self._at + start)
+                continue
+            if self._is_last:
+                return
+            while len(self._text) - self._at < min(2 * len(text), LINE_BYTES_MAX) and not self._is_last:
                 yield
 
     def _shorten_string(self, start: int) -> Steps:

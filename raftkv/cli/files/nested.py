@@ -17,10 +17,12 @@ if TYPE_CHECKING:
 
 NESTING_MAX = 64
 NODES_MAX = 250_000
-"""The names and values of a YAML document. An alias counts as all that it stands for."""
+"""The names and values of a document. In YAML, an alias counts as all that it stands for."""
 EXPANDED_BYTES_MAX = 32 << 20
 
 _TOO_DEEP = f"the document is nested more than {NESTING_MAX} levels deep"
+_TOO_MANY = f"the document has more than {NODES_MAX:,} names and values"
+_ANCHOR_NAME = "only letters, digits, - and _ are supported in an anchor's name: rename it, or quote it if it is text"
 _TOML_TOKEN = re.compile(
     r"""  "{3} (?: \\. | [^"\\] | "(?!"") )*+ "{0,5}  |  " (?: \\. | [^"\\\n] )*+ "?
         | '{3} (?: [^'] | '(?!'') )*+ '{0,5}  |  ' [^'\n]* '?  |  \# [^\n]*
@@ -40,12 +42,12 @@ class Node(NamedTuple):
 
 def read_toml(text: str) -> Iterator[Record]:
     """Yield the pairs of a TOML document. They have no line numbers. Raises Unreadable."""
-    import tomllib
+    import tomli
 
     quoted = "".join(_with_quoted_scalars(text))
     try:
-        tomllib.loads(text)  # quotes would hide a malformed value
-        return _Flattener().records(_toml_node(tomllib.loads(quoted)))
+        tomli.loads(text)  # quotes would hide a malformed value
+        return _Flattener().records(_toml_node(tomli.loads(quoted)))
     except ValueError as error:
         place = re.search(r" \(at line (\d+), column \d+\)\Z", str(error))
         problem, line = (str(error)[: place.start()], int(place[1])) if place else (error, 0)
@@ -55,14 +57,16 @@ def read_toml(text: str) -> Iterator[Record]:
 
 
 def _with_quoted_scalars(text: str) -> Iterator[str]:
-    """Yield TOML's tokens, with numbers, dates and booleans as strings: tomllib would discard their spelling.
+    """Yield TOML's tokens, with numbers, dates and booleans as strings: tomli would discard their spelling.
 
-    It also limits nesting, which tomllib doesn't.
+    It also checks the limits, before tomli spends memory on the document.
     """
     brackets: list[str] = []
-    is_value, dots = False, 0
+    is_value, dots, nodes = False, 0, 0
     for found in _TOML_TOKEN.finditer(text):
         token = found[0]
+        if found["bare"] or token[0] in "\"'" or (is_value and token in ("[", "{")):
+            nodes += 1 if is_value else 1 + token.strip(".").count(".") * bool(found["bare"])
         if found["bare"] and is_value:
             token = f"'{token}'"
         elif found["bare"]:
@@ -78,6 +82,8 @@ def _with_quoted_scalars(text: str) -> Iterator[str]:
             is_value, dots = brackets[-1:] == ["["], 0
         if len(brackets) + dots > NESTING_MAX:
             raise Unreadable(_TOO_DEEP, text.count("\n", 0, found.start()) + 1)
+        if nodes > NODES_MAX:
+            raise Unreadable(_TOO_MANY, text.count("\n", 0, found.start()) + 1)
         yield token
 
 
@@ -88,17 +94,26 @@ def _toml_node(item: Any) -> Node:
 
 
 def read_yaml(text: str) -> Iterator[Record]:
-    """Yield the pairs of a YAML document. Raises Unreadable."""
+    """Yield the pairs of a YAML document. Raises Unreadable.
+
+    PyYAML reads YAML 1.1, so what it rejects may be valid YAML 1.2. What the two versions read differently is refused.
+    """
     import yaml
 
+    if found := re.search("[\x85\u2028\u2029]", text):  # line breaks only in YAML 1.1
+        raise _unescaped_character(found[0], text)
     try:
-        root = _Composer(yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))).document()
+        root = _Composer(yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader)), text).document()
     except yaml.MarkedYAMLError as error:
         raise _yaml_refusal(error, text) from None
     except yaml.reader.ReaderError as error:
-        line = text.count("\n", 0, text.find(chr(error.character))) + 1
-        raise Unreadable(f"YAML allows the character U+{error.character:04X} only as an escape", line) from None
+        raise _unescaped_character(chr(error.character), text) from None
     return _Flattener().records(root)
+
+
+def _unescaped_character(char: str, text: str) -> Unreadable:
+    problem = f"the character U+{ord(char):04X} is supported only as \\u{ord(char):04x} between double quotes"
+    return Unreadable(problem, text.count("\n", 0, text.find(char)) + 1)
 
 
 def _yaml_refusal(error: yaml.MarkedYAMLError, text: str) -> Unreadable:
@@ -106,15 +121,18 @@ def _yaml_refusal(error: yaml.MarkedYAMLError, text: str) -> Unreadable:
     if "nesting depth" in str(error.problem):  # the scanner looks ahead, and may reach its own limit first
         return Unreadable(_TOO_DEEP, line)
     if any(found.lstrip(" ").startswith("\t") for found in text.split("\n")[line - 1 : line]):
-        return Unreadable("YAML can't be indented with tabs: use spaces", line)
+        return Unreadable("a tab at the start of a line is not supported, even on a blank one: use spaces", line)
+    if error.context == "while scanning an anchor":
+        return Unreadable(_ANCHOR_NAME, line)
     context = f" {error.context} from line {error.context_mark.line + 1}" if error.context_mark else ""
-    return Unreadable(f"invalid YAML: {error.problem}{context}", line)
+    return Unreadable(f"malformed or unsupported YAML: {error.problem}{context}", line)
 
 
 class _Composer:
     """Builds nodes from the parser's events, since PyYAML's loaders have no limits and accept duplicate names."""
 
-    def __init__(self, events: Iterator[yaml.Event]) -> None:
+    def __init__(self, events: Iterator[yaml.Event], text: str) -> None:
+        self._text = text
         self._events: Iterator[Any] = events
         self._nodes = 0
         self._anchors: dict[str, tuple[Node, int]] = {}  # each with its number of nodes
@@ -144,6 +162,7 @@ class _Composer:
             raise Unreadable(f"the tag {tag} is not supported: remove it, or quote it if it is text", line)
         if event.tag == "!" and _is(event, "Scalar") and not event.style:  # as in `check: ! grep x`
             raise Unreadable("YAML drops a ! before a value: quote the value", line)
+        self._check_start(event, line)
         self._count(1, line)
         self._anchors.pop(event.anchor, None)
         if _is(event, "Scalar"):
@@ -155,6 +174,16 @@ class _Composer:
         if event.anchor is not None:
             self._anchors[event.anchor] = node, self._nodes - before
         return node
+
+    def _check_start(self, event: Any, line: int) -> None:
+        """Refuse a node whose first characters PyYAML splits otherwise than YAML 1.2."""
+        start = event.start_mark.index
+        if event.anchor is not None:  # &db:prod would be the anchor db and the text :prod
+            end = self._text.find(f"&{event.anchor}", start) + 1 + len(event.anchor)
+            if self._text[end : end + 1] not in " \t\r\n,]}":
+                raise Unreadable(_ANCHOR_NAME, line)
+        if self._text[start - 1 : start] == "?" and event.end_mark.index > start:  # [?x] would be [{x: }]
+            raise Unreadable("between brackets or braces, text that begins with ? is supported only in quotes", line)
 
     def _mapping(self, depth: int) -> dict[str, Node]:
         own: dict[str, Node] = {}
@@ -186,7 +215,7 @@ class _Composer:
     def _count(self, nodes: int, line: int) -> None:
         self._nodes += nodes
         if self._nodes > NODES_MAX:
-            raise Unreadable(f"with its aliases expanded, the document has more than {NODES_MAX:,} nodes", line)
+            raise Unreadable(f"with its aliases expanded, {_TOO_MANY}", line)
 
 
 def _is(event: yaml.Event, kind: str) -> bool:

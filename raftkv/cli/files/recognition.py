@@ -211,7 +211,8 @@ def _json_reading(part: FirstPart, stated: Stated, from_line: int, *, is_lines: 
     elif stated.form == "json":
         shape = Shape.MEMBERS
     elif not objects:  # broken, or longer than any pair
-        shape = Shape.OBJECTS if part.is_whole or "\n{" in text else Shape.MEMBERS
+        is_record = part.is_whole or "\n{" in text or re.match(r'\{\s*"key"\s*:', text)
+        shape = Shape.OBJECTS if is_record else Shape.MEMBERS
     else:
         shape = _shape_of_only(objects[0]) if len(objects) == 1 and not rest and part.is_whole else Shape.OBJECTS
     value = None if stated.whole_record else stated.value or "value"

@@ -33,6 +33,7 @@ USUAL_NAMES = frozenset({
 """Names of columns. Two of these in the first row are hardly a pair."""
 TITLES_MAX = 10
 """A header may stand below so many rows, such as a title."""
+_IN_QUOTES = re.compile(rb'(?:[^"]++|"")*+')
 _DEFAULTS = tuple(Record._field_defaults.values())
 
 
@@ -61,6 +62,7 @@ class Rows:
         self._skips_spaces = skips_spaces
         self._open: list[str] = []  # the lines of a row with a quote that is still open
         self._open_bytes = 0
+        self._open_line = 0  # the first of them
         self._is_last = False
 
     def feed(self, text: bytes) -> Iterator[Row]:
@@ -78,7 +80,7 @@ class Rows:
             yield from self._at_once()
         yield from self._by_line(until_closed=False)
         if self._open and self._is_last:
-            raise Unreadable("a quote that opens here is never closed", self.line - len(self._open) + 1)
+            raise Unreadable("a quote that opens here is never closed", self._open_line)
 
     def _at_once(self) -> Iterator[Row]:
         """Parse the complete lines with one reader. Leave a row that is open or malformed to `_by_line`."""
@@ -99,7 +101,7 @@ class Rows:
             text = line.decode("utf-8", "surrogateescape")
             self._open.append(text)
             self._open_bytes += len(line)
-            first = self.line - len(self._open) + 1
+            first = self._open_line
             try:
                 # A later line of a row begins inside quotes. Parsing it alone first keeps a long row linear.
                 if len(self._open) > 1 and ('"' not in text or self._fields(['"' + text]) is None):
@@ -114,14 +116,19 @@ class Rows:
             yield Row(fields, first, self.line, size_bytes, self._lines.passed_bytes)
 
     def _next_line(self) -> bytes | None:
+        if not self._open:
+            self._open_line = self.line + 1
+        elif inside := self._lines.lines_within(_IN_QUOTES):  # at once, because there may be millions
+            self._open.append(inside.decode("utf-8", "surrogateescape"))
+            self._open_bytes += len(inside)
+            self.line += inside.count(b"\n")
+        if self._open_bytes > LINE_BYTES_MAX:
+            raise Unreadable(f"a row is longer than {LINE_BYTES_MAX} bytes", self._open_line)
         try:
             line = self._lines.next()
         except LineTooLong as error:
             raise Unreadable(str(error), self.line + 1) from None
-        if line is not None:
-            self.line += 1
-            if self._open_bytes > LINE_BYTES_MAX:
-                raise Unreadable(f"a row is longer than {LINE_BYTES_MAX} bytes", self.line - len(self._open))
+        self.line += line is not None
         return line
 
     def _fields(self, lines: list[str]) -> list[str] | None:

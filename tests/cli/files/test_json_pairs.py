@@ -95,7 +95,7 @@ def test_lines_before_the_first_may_hold_anything() -> None:
         (Shape.OBJECTS, '{"key": "a", "value": "b"', 1, "invalid JSON"),
         (Shape.OBJECTS, '{"key": "a", "value": "b"} x', 1, "invalid JSON: Expecting value at 'x'"),
         (Shape.OBJECTS, '\n{"key": "a",\n"value" "b"}', 3, "Expecting ':' delimiter at '\"b\"}'"),
-        (Shape.OBJECTS, "[" * 100_000, 1, "invalid JSON"),
+        (Shape.OBJECTS, "[" * 100_000, 1, "nested too deeply"),
         (Shape.OBJECTS, '["a", "b"]', 1, "expected a JSON object"),
         (Shape.OBJECTS, '{"key": "a"}', 1, 'there is no "value" among the members key; select the members'),
         (Shape.OBJECTS, '{"key": null, "value": "b"}', 1, '"key" is not a valid key: null'),

@@ -217,3 +217,7 @@ def test_json_below_another_line_is_no_table(first: bytes, why: str) -> None:
         read(text, named="jsonl")
     assert caught.value.line == 1
     assert read(text, named="jsonl", from_line=2)[0] == [(b"a", b"1"), (b"b", b"2")]
+
+
+def test_an_oversized_only_record_is_not_taken_for_an_object_of_members() -> None:
+    assert recognise(FirstPart(b'{"key": "k", "value": "vvv', False), Stated()).how.endswith("(jsonl)")

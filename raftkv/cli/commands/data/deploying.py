@@ -29,11 +29,11 @@ from raftkv.client.batches import BatchWriter, BulkWrite
 from raftkv.client.ranges.comparing import Side
 from raftkv.client.ranges.names import DELIMITERS
 from raftkv.client.ranges.scan import key_range
-from raftkv.client.txn.replacing import BY_EXPORT, collections_of, replace
+from raftkv.client.txn.replacing import BY_EXPORT, ELEMENTS_MAX, collections_of, replace
 from raftkv.client.txn.scanned import ScanOptions
-from raftkv.client.values import Collection
-from raftkv.protocol.errors import RaftKVError, TooLarge
-from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, TXN_KEYS_MAX
+from raftkv.client.values import Collection, Value
+from raftkv.protocol.errors import RaftKVError, TooLarge, show
+from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, TXN_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from raftkv.client.transactions import Transaction
 
 PLAINLY = "no transaction can write a collection of this size: first import it without --atomic and --prune"
+KEYS_PER_READ = 100
+"""--atomic reads the stored values in steps, so that it stops early if the transaction becomes too large."""
 
 
 async def deploy(session: Session, call: Call) -> Result:
@@ -107,7 +109,10 @@ async def _load(session: Session, call: Call) -> SortedSource:
         raise UsageError("Import takes --prune or --skip-refused, not both: --prune would delete the skipped keys")
     if "from_line" in call.options:
         raise UsageError("Import takes --from-line only without --atomic and --prune, which need the whole source")
-    source = await SortedSource.load(session, call, call.words[0], prefix)
+    try:
+        source = await SortedSource.load(session, call, call.words[0], prefix)
+    except TooLarge as error:
+        raise _too_large(call, error) from None
     if prunes and not source.pairs:
         source.close()
         advice = "to delete all its keys, use `Delete --prefix` or `Delete --all`"
@@ -153,7 +158,13 @@ async def _planned(session: Session, call: Call) -> AsyncIterator[Difference]:
 async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Difference]:
     async def body(txn: Transaction) -> list[Difference]:
         stored = Side(source.prefix, _read(txn, source, _prunes(call)), collections_of(txn))
-        differences = [each async for each in source.differences(stored)]
+        differences, size_bytes = [], 0
+        async with aclosing(source.differences(stored)) as found:
+            async for each in found:
+                differences.append(each)
+                size_bytes += _measured(source.prefix + each.name, each.new)[0]
+                if size_bytes > TXN_BYTES_MAX:
+                    raise TooLarge("the transaction", TXN_BYTES_MAX)
         dry_run, changed = bool(call.options.get("dry_run")), [each for each in differences if each.change == CHANGED]
         if changed and not dry_run and not _may_replace(call):
             raise _exists(call, source.prefix + changed[0].name, "nothing was stored")
@@ -161,12 +172,14 @@ async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Di
         return differences
 
     try:
-        if source.pairs > TXN_KEYS_MAX:
-            raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
         return await session.kv(call.options).run_transaction(body)
     except TooLarge as error:
-        error.advice = PLAINLY if error.advice == BY_EXPORT else "without --atomic, any number of keys can be written"
-        raise LocalFailure(f"{call}: {error}; nothing was stored") from None
+        raise _too_large(call, error) from None
+
+
+def _too_large(call: Call, error: TooLarge) -> LocalFailure:
+    error.advice = PLAINLY if error.advice == BY_EXPORT else "without --atomic, any number of keys can be written"
+    return LocalFailure(f"{call}: {error}; nothing was stored")
 
 
 async def _read(txn: Transaction, source: SortedSource, prunes: bool) -> AsyncIterator[list[Pair]]:
@@ -175,8 +188,9 @@ async def _read(txn: Transaction, source: SortedSource, prunes: bool) -> AsyncIt
         keys = [key for key, _ in await txn._scan(key_range(source.prefix), ScanOptions(None, False, False))]
     else:
         keys = [key async for batch in source.batches() for key, _ in batch]
-    await txn.read_ahead(keys)
-    yield [(key, found) for key in keys if (found := await txn._get(key)) is not None]
+    for at in range(0, len(keys), KEYS_PER_READ):
+        await txn.read_ahead(some := keys[at : at + KEYS_PER_READ])
+        yield [(key, found) for key in some if (found := await txn._get(key)) is not None]
 
 
 def _write(txn: Transaction, source: SortedSource, differences: Sequence[Difference], *, dry_run: bool = False) -> None:
@@ -208,8 +222,9 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
         async with aclosing(_differences(session, call, source)) as differences:
             async for each in differences:
                 if (each.new is None) == deletes:
+                    size_bytes = _size_bytes(source.prefix, each)
                     bulk.has_begun = True
-                    await writer.add(each, source.prefix + each.name, len(source.prefix) + _size_bytes(each))
+                    await writer.add(each, source.prefix + each.name, size_bytes)
                 else:
                     has_more = True
         await writer.finish()
@@ -237,8 +252,22 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
     return counts
 
 
-def _size_bytes(difference: Difference) -> int:
+def _size_bytes(prefix: bytes, difference: Difference) -> int:
+    """Return what a difference counts in a batch. Raise TooLarge."""
     name, old, new = difference
-    if type(new) is Collection:
-        return len(name) + sum(len(msgpack.packb(chunk)) + ELEMENT_BYTES * len(chunk) for chunk in new.chunks or ())
-    return len(name) + max(len(each.value) for each in (old, new) if each is not None)  # a journal may keep `old`
+    size_bytes, elements = _measured(prefix + name, new)
+    return max(size_bytes + ELEMENT_BYTES * elements, 0 if old is None else len(old.value))  # a journal may keep `old`
+
+
+def _measured(key: bytes, new: Value | None) -> tuple[int, int]:
+    """Return the bytes and elements of a write. Raise TooLarge as soon as a collection exceeds any transaction."""
+    if type(new) is not Collection:
+        return len(key) + (0 if new is None else len(new.value)), 0
+    size_bytes, elements = len(key), 0
+    for chunk in new.chunks or ():
+        size_bytes, elements = size_bytes + len(msgpack.packb(chunk)), elements + len(chunk)
+        if elements > ELEMENTS_MAX:
+            raise TooLarge(f"the number of elements to write, with {show(key)},", ELEMENTS_MAX, advice=BY_EXPORT)
+        if size_bytes > TXN_BYTES_MAX:
+            raise TooLarge(f"the transaction, with {show(key)},", TXN_BYTES_MAX, advice=BY_EXPORT)
+    return size_bytes, elements

@@ -9,17 +9,18 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import islice
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.data.bulk_writes import other_expiry
 from raftkv.cli.commands.data.exporting import expiry_in_files
-from raftkv.cli.commands.data.sources import Renaming, opened, unreadable
+from raftkv.cli.commands.data.sources import Renaming, keys_max, opened, unreadable
 from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import Part, Record, Unreadable
 from raftkv.cli.files.remarks import Remarks
 from raftkv.cli.output.differences import Difference
 from raftkv.cli.words import show_word
@@ -27,28 +28,52 @@ from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.values import Collection, ExpiringValue, Value
 from raftkv.daemons.redis.execution.databases import PREFIXES
-from raftkv.machines.collections.operations import HASH, SET, STREAM
+from raftkv.machines.collections.operations import HASH, SET, SORTED_SET, STREAM
+from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.levels import DATABASES_PREFIX
 
 if TYPE_CHECKING:
+    import sqlite3
+
     from raftkv.cli.session import Session
     from raftkv.client.ranges.groups import Pair
 
 CACHE_KIB = 32 * 1024
+ROWS_PER_STEP = 5_000
+
+
+class _Chunks:
+    """The chunks of a collection, from row `first` to `last` of their table. Of duplicate elements the last wins."""
+
+    def __init__(self, database: sqlite3.Connection, kind: int, first: int, last: int) -> None:
+        self._database = database
+        self._width = {HASH: 2, SORTED_SET: 2, SET: 1}.get(kind, 0)
+        self._rows = first, last
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        width, seen = self._width, set[int]()
+        query = f"SELECT data FROM chunks WHERE rowid BETWEEN ? AND ? ORDER BY rowid {'DESC' if width else 'ASC'}"
+        for (data,) in self._database.execute(query, self._rows):
+            chunk = msgpack.unpackb(data)
+            if width:
+                latest = {hash(chunk[at]): chunk[at : at + width] for at in range(0, len(chunk), width)}
+                chunk = [item for name, element in latest.items() if name not in seen for item in element]
+                seen.update(latest)
+            yield chunk
 
 
 class _Row(NamedTuple):
-    """A string has `kind` 0. The `value` of a collection is its packed chunks."""
+    """A string has `kind` 0. The `value` of a collection has the packed numbers of its first and last chunk."""
 
     key: bytes
     value: bytes
     expires_ms: int | None
     kind: int
 
-    def decoded(self) -> Value:
+    def decoded(self, database: sqlite3.Connection) -> Value:
         ttl_s = None if self.expires_ms is None else self.expires_ms / 1000 - time.time()
         if self.kind:
-            return Collection.of(self.kind, msgpack.unpackb(self.value), ttl_s)
+            return Collection.of(self.kind, _Chunks(database, self.kind, *msgpack.unpackb(self.value)), ttl_s)
         return Value(self.value, 0) if ttl_s is None else ExpiringValue(self.value, 0, ttl_s)
 
 
@@ -66,17 +91,20 @@ class SortedSource:
         self._redis_database: int | None = None
         self._typed_prefix = prefix.removeprefix(database_prefix(call))
         self._are_all_doubled = bool(self._typed_prefix) and not call.options.get("strip_prefix")
-        self._chunks: list[list[object]] = []
-        self._scanned: set[bytes] = set()
+        self._first_chunk = self._last_chunk = 0
         self._database = sqlite3.connect("")
         self._database.executescript(
             f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};"
-            "CREATE TABLE pairs (key BLOB PRIMARY KEY, value BLOB, expires_ms, kind) WITHOUT ROWID"
+            "CREATE TABLE pairs (key BLOB PRIMARY KEY, value BLOB, expires_ms, kind) WITHOUT ROWID;"
+            "CREATE TABLE chunks (data BLOB)"
         )
 
     @classmethod
     async def load(cls, session: Session, call: Call, name: bytes, prefix: bytes) -> SortedSource:
-        """Read the file or directory `name`. Raise LocalFailure or UsageError unless all of it can be read."""
+        """Read the file or directory `name`. Raise LocalFailure or UsageError unless all of it can be read.
+
+        With --atomic, raise TooLarge as soon as it has too many keys.
+        """
         source, renaming = cls(call, prefix), Renaming(call, prefix)
         try:
             async with opened(session, call, name) as (file, remarks):
@@ -87,9 +115,8 @@ class SortedSource:
                     source.prefix = PREFIXES[file.database] + prefix
                 while (records := await file.more()) is not None:
                     with source._on_disk():
-                        rows = source._rows(renaming.to_store(records, remarks))
-                        source._database.executemany("REPLACE INTO pairs VALUES (?, ?, ?, ?)", rows)
-            [(source.pairs,)] = source._database.execute("SELECT count(*) FROM pairs")
+                        source._add(source._rows(renaming.to_store(records, remarks)))
+            source.pairs = source._count()
             if source.pairs and source._are_all_doubled and file.is_resumable:  # others can't be exports
                 shown = show_word(source._typed_prefix)
                 raise Unreadable(
@@ -106,6 +133,17 @@ class SortedSource:
     def close(self) -> None:
         self._database.close()
 
+    def _add(self, rows: Iterator[_Row]) -> None:
+        most = keys_max(self._call)
+        while self._database.executemany(
+            "REPLACE INTO pairs VALUES (?, ?, ?, ?)", islice(rows, ROWS_PER_STEP)
+        ).rowcount:
+            if self._database.total_changes > most and self._count() > most:
+                raise TooLarge("the number of the transaction's keys", int(most))
+
+    def _count(self) -> int:
+        return int(self._database.execute("SELECT count(*) FROM pairs").fetchone()[0])
+
     def _rows(self, records: Iterator[Record]) -> Iterator[_Row]:
         for record in records:
             if record.value is None:
@@ -117,19 +155,18 @@ class SortedSource:
             if part is None:
                 yield _Row(key, value, record.expires_ms, 0)
                 continue
-            if not part.offset:
-                self._chunks, self._scanned = [], set()
-            if part.kind in (HASH, SET) and not record.line:  # a scan of Redis may repeat elements
-                new = {element[0]: element for element in part.elements if element[0] not in self._scanned}
-                self._scanned.update(new)
-                self._chunks.append(part._replace(elements=list(new.values())).chunk)
-            else:
-                self._chunks.append(part.chunk)
+            self._add_chunk(part)
             if part.end == part.length:
-                if part.kind == STREAM and part.last_id is None and part.elements:
-                    last_id, _ = part.elements[-1]
-                    self._chunks.append([[last_id, None]])
-                yield _Row(key, msgpack.packb(self._chunks), record.expires_ms, part.kind)
+                yield _Row(key, msgpack.packb([self._first_chunk, self._last_chunk]), record.expires_ms, part.kind)
+
+    def _add_chunk(self, part: Part) -> None:
+        if part.kind == STREAM and part.last_id is None and part.elements:
+            last_id, _ = part.elements[-1]
+            part = part._replace(last_id=last_id)
+        self._database.execute("INSERT INTO chunks VALUES (?)", [msgpack.packb(part.chunk)])
+        self._last_chunk += 1
+        if not part.offset:
+            self._first_chunk = self._last_chunk
 
     @contextmanager
     def _on_disk(self) -> Iterator[None]:
@@ -147,7 +184,7 @@ class SortedSource:
         size_bytes = 0
         with self._on_disk():
             for row in map(_Row._make, self._database.execute("SELECT * FROM pairs ORDER BY key")):
-                batch.append((row.key, row.decoded()))
+                batch.append((row.key, row.decoded(self._database)))
                 size_bytes += 256 + len(row.key) + len(row.value)
                 if size_bytes >= BATCH_BYTES:
                     yield batch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import stat
@@ -31,6 +32,7 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.limits import TXN_KEYS_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.commands.data.from_redis.source import RedisSource
@@ -119,7 +121,12 @@ def _source(call: Call, name: bytes, descriptor: int) -> PairFile | Directory:
         _refuse_hidden(call)
         return PairFile(descriptor, _stated(call), options.get("from_line", 1), None if name == b"-" else name)
     _refuse_file_options(call, "a directory's files are read unchanged")
-    return Directory(name, options.get("hidden"))
+    return Directory(name, options.get("hidden"), keys_max(call))
+
+
+def keys_max(call: Call) -> float:
+    """Return how many keys the source may have."""
+    return TXN_KEYS_MAX if call.options.get("atomic") else math.inf
 
 
 def _stated(call: Call) -> Stated:

@@ -124,7 +124,7 @@ class _Digest:
                 self._total += hash(msgpack.packb([self._length, element]))
             else:
                 name, value = (element, None) if self._kind == SET else element
-                hashed = hash(msgpack.packb([name, value or None]))  # the score -0.0 is stored as 0.0
+                hashed = hash(msgpack.packb([name, value]))
                 self._total += hashed - self._by_name.get(hash(name), 0)
                 self._by_name[hash(name)] = hashed
 

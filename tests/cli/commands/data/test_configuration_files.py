@@ -148,13 +148,20 @@ REFUSALS = [
     ("yaml", "a: ! grep x\n", "quote the value"),
     ("yaml", "a: {{ x }}\n", "a name must be text"),
     ("yaml", "- a\n", "must be a mapping"),
-    ("yaml", "a:\n\tb: 1\n", "line 2: YAML can't be indented with tabs"),
-    ("yaml", "a: 1\nb: \x01\n", "line 2: YAML allows the character U+0001"),
+    ("yaml", "a:\n\tb: 1\n", "line 2: a tab at the start of a line is not supported"),
+    ("yaml", 'a: "1"\n\t\nb: 2\n', "line 2: a tab at the start of a line is not supported"),
+    ("yaml", "a: &py3.13 slim\n", "line 1: only letters, digits, - and _ are supported in an anchor"),
+    ("yaml", "é😀: 1\na: !!str &db:prod host1\n", "line 2: only letters, digits, - and _ are supported in an anchor"),
+    ("yaml", "é😀: 1\na: [?page=1]\n", "line 2: between brackets or braces, text that begins with ?"),
+    ("yaml", 'a: 1\nb: "x\x85y"\n', "line 2: the character U+0085 is supported only as"),
+    ("yaml", "a: 1 # \u2028b: 2\n", "line 1: the character U+2028 is supported only as"),
+    ("yaml", "%YAML 1.3\n---\na: 1\n", "malformed or unsupported YAML"),
+    ("yaml", "a: 1\nb: \x01\n", "line 2: the character U+0001 is supported only as"),
     ("yaml", "a: {<<: x}\n", "may have one <<"),
     ("yaml", "a: &a [*a]\n", "the alias *a is recursive"),
     ("yaml", "a: " + "[" * 100_000, "nested more than 64 levels"),
     ("yaml", "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}]\n" for n in range(99)), "nested more than 64"),
-    ("yaml", laughs(9), "more than 250,000 nodes"),
+    ("yaml", laughs(9), "more than 250,000 names and values"),
     ("yaml", f"a: &a {'x' * 500_000}\nb: [{'*a,' * 100}]", "expands to more than 32 MiB"),
     ("yaml", f"? {'k' * (KEY_BYTES_MAX + 1)}\n: 1\n", "is larger than 8,192 bytes"),
 ]
@@ -170,6 +177,23 @@ def test_merges_count_towards_the_node_limit(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(nested, "NODES_MAX", 20)
     text = b"a: &a {x: 1, y: 2}\nb: {<<: [*a, *a, *a]}\n"
     assert imported("file", text, "--format", "yaml", code=ExitCode.USAGE) == {}
+
+
+def test_toml_has_the_same_node_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nested, "NODES_MAX", 7)
+    assert imported("a.toml", b'[a."b.c"]\nd.e = [1.5, "f"] # g.h\n') == {b"a/b.c/d/e": b'["1.5", "f"]'}
+    assert imported("a.toml", b'[a."b.c"]\nd.e = [1.5, "f", 2]\n', code=ExitCode.USAGE) == {}
+
+
+def test_toml_1_1_keeps_its_spellings() -> None:
+    text = b'db = { # comment\n  limit = 1.10,\n  at = 07:32,\n  text = "\\e\\x41",\n}\n'
+    assert imported("a.toml", text) == {b"db/limit": b"1.10", b"db/at": b"07:32", b"db/text": b"\x1bA"}
+
+
+def test_yaml_anchors_and_question_marks_that_both_versions_read_alike() -> None:
+    text = "é😀: &a-1 why?\nb: [&c_2 x, *a-1, &d]\n? e\n: &f\n  g: /p?q\nh: {i: a?}\n".encode()
+    expected = {"é😀".encode(): b"why?", b"b": b'["x", "why?", ""]', b"e/g": b"/p?q", b"h/i": b"a?"}
+    assert imported("a.yaml", text) == expected
 
 
 def test_the_last_assignment_wins_with_a_warning(capsys: Capture) -> None:

@@ -458,3 +458,11 @@ def test_the_missing_extra_is_named(cli, monkeypatch):
 def test_a_hint_does_not_repeat_a_password():
     ran = run("raftkv", "import", "redis://:hunter2@127.0.0.1:1")
     assert "raftkv kv import" in ran.err and "hunter2" not in ran.err
+
+
+def test_a_huge_element_is_refused_without_being_read(cli, source, monkeypatch):
+    monkeypatch.setattr(keys, "OVERSIZED_BYTES", VALUE_BYTES_MAX)
+    source.rpush("huge", bytes(2 * VALUE_BYTES_MAX))
+    code, _, said = cli(f"import {url(source)} --skip-refused")
+    assert code == 0 and "key huge: an element is larger" in said
+    assert "cmdstat_lrange" not in source.info("commandstats")

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any, TypeVar
 
 from raftkv.cli.commands.data.from_redis.server import CHANGING, Command, MayBeUnknown, MayFail, Server
-from raftkv.cli.files.json_collections import id_of, id_text
-from raftkv.cli.files.records import Part, Record, too_large
+from raftkv.cli.files.json_collections import id_of, id_text, score_of
+from raftkv.cli.files.records import AN_ELEMENT, Part, Record, too_large
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 from raftkv.daemons.redis.execution.databases import DATABASES, PREFIXES
@@ -26,6 +26,8 @@ PAGE_ELEMENTS = 1_000
 SKEWED_ELEMENTS = 32
 UNKNOWN_ELEMENT_BYTES = 16 * 1024
 """The assumed size of an element if the server doesn't answer MEMORY USAGE."""
+OVERSIZED_BYTES = 32 * VALUE_BYTES_MAX
+"""A collection whose average element takes more memory than this is refused without being read."""
 OBJECT_BYTES = 64
 """What Python adds to each string of an element."""
 
@@ -46,6 +48,7 @@ class _Collection:
         self._length = length
         self._last_id: bytes | None = None
         element_bytes = size_bytes // max(1, self._length) + 1 if size_bytes else UNKNOWN_ELEMENT_BYTES
+        self.is_oversized = element_bytes > OVERSIZED_BYTES and kind != STREAM  # its size includes its consumer groups
         self._count = max(1, min(PAGE_ELEMENTS, REPLY_BYTES // element_bytes))
         self.page_bytes = min(self._count, self._length) * element_bytes
         self._offset = 0
@@ -87,7 +90,7 @@ class _Collection:
             elements = [[element] for element in reply]
         else:
             pairs = zip(reply[::2], reply[1::2], strict=True)
-            elements = [[first, second if kind == HASH else float(second)] for first, second in pairs]
+            elements = [[first, second if kind == HASH else score_of(second)] for first, second in pairs]
         offset, self._offset = self._offset, self._offset + len(elements)
         self.is_done = self._cursor == b"0" if kind in (HASH, SET) else not elements or self._offset >= self._length
         if kind == STREAM and not self.is_done:
@@ -168,8 +171,9 @@ class Database:
         lengths = [(_LENGTHS[kind], name) for name, kind in kinds.items()]
         sizes = [MayFail((b"MEMORY", b"USAGE", name, b"SAMPLES", PAGE_ELEMENTS)) for name in kinds]
         replies = await self._server.ask([*lengths, *sizes])
-        collections = map(_Collection, kinds, kinds.values(), replies[: len(kinds)], replies[len(kinds) :])
-        for group in _grouped([(each, each.page_bytes) for each in collections]):
+        collections = list(map(_Collection, kinds, kinds.values(), replies[: len(kinds)], replies[len(kinds) :]))
+        yield [self._record(each.name, None, too_large(AN_ELEMENT)) for each in collections if each.is_oversized]
+        for group in _grouped([(each, each.page_bytes) for each in collections if not each.is_oversized]):
             streams = [each for each in group if each.kind == STREAM]  # XINFO contains two whole entries
             infos = await self._server.ask([(b"XINFO", b"STREAM", each.name) for each in streams])
             for stream, info in zip(streams, infos, strict=True):
