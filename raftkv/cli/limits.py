@@ -422,8 +422,8 @@ _RETENTION = (
     ),
     Limit(
         "protocol.limits.JOURNAL_ENTRY_BYTES_MAX",
-        "old values that a group keeps for one log entry, such as a transaction",
-        f"{NO_ERROR}its further changes are recorded without their old values, and can't be undone",
+        "retained values that one transaction replaces or deletes in one group",
+        "the size of the retained values that the transaction replaces",
     ),
 )
 _HTTP = (

@@ -24,6 +24,7 @@ from raftkv.protocol.errors import (
     Locked,
     NotAuthenticated,
     OutcomeUnknown,
+    TooLarge,
     Unavailable,
 )
 
@@ -81,8 +82,8 @@ class BulkWrite:
                 self._changed += count
             except (Denied, NotAuthenticated) as error:
                 self._refusal = self._refusal or error
-            except BaseException:
-                self._is_exact = False
+            except BaseException as error:
+                self._is_exact &= isinstance(error, TooLarge)
                 raise
             finally:
                 self._running -= 1
@@ -112,6 +113,22 @@ class BulkWrite:
             details = error.details._replace(command="", key=None, problem=problem)
             raise OutcomeUnknown(f"part of {self.name} ({problem})", details=details) from error
         error.add_note(f"{self.name} is not atomic: part of it may have been applied")
+
+
+async def in_halves(store: Callable[[list[R]], Awaitable[object]], records: list[R]) -> None:
+    """Have `store` write the records, or if that raises TooLarge, their halves in order.
+
+    A client can't size its batches by the retained values that they replace, which are limited too.
+    """
+    try:
+        await store(records)
+    except TooLarge:
+        if not (half := len(records) // 2):
+            raise
+    else:
+        return
+    await in_halves(store, records[:half])
+    await in_halves(store, records[half:])
 
 
 def items_of(mapping: ByKey[R], name: str) -> Iterable[tuple[bytes | str, R]]:

@@ -24,11 +24,12 @@ import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
-from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks, items_of
+from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks, in_halves, items_of
 from raftkv.client.multi_get import KEYS_AT_ONCE, MultiGet, decode_entry
 from raftkv.client.ranges.deleting import PrefixDeletion
 from raftkv.client.ranges.groups import PAGE_BYTES_MAX
@@ -826,7 +827,7 @@ class RaftKV:
 
         call = self._cluster.call(bulk.name, is_write=True)
         with self._cluster.span(bulk.name, keys=len(chunk)), self._cluster.unsettled(call):
-            writer = BatchWriter(store, (await self._cluster.router.shard_map(call)).shards)
+            writer = BatchWriter(partial(in_halves, store), (await self._cluster.router.shard_map(call)).shards)
             call.unknown = bulk.has_begun = True
             try:
                 for pair in chunk:

@@ -39,6 +39,7 @@ from raftkv.machines.commands.migration import (
     RequestHandoff,
 )
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
 from raftkv.machines.group.configs import Configs
@@ -54,7 +55,7 @@ from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.read_plans import ReadPlanner
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Restores
-from raftkv.machines.group.shards import Shard, Shards
+from raftkv.machines.group.shards import Shards
 from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.machines.leveled import on
 from raftkv.machines.machine import SessionedMachine
@@ -219,9 +220,13 @@ class KvMachine(SessionedMachine):
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return self.shards.dead_ranges()
 
-    def has_reply(self, engine: StorageEngine, shard: Shard, write: ShardWrite) -> bool:
-        """Whether the client's session has recorded the reply to this write."""
-        return write.seq in self._sessions.find(engine, shard.session_prefix + write.client_id).replies
+    def is_repeated(self, engine: StorageEngine, command: Command) -> bool:
+        """Whether a command is a retry of one that was applied. A leader must not refuse it, or its result is lost."""
+        if isinstance(command, ShardWrite) and (shard := self._serving.get(command.shard)) is not None:
+            return command.seq in self._sessions.find(engine, shard.session_prefix + command.client_id).replies
+        if isinstance(command, TxnCommit) and (shard := self._serving.get(command.parts[0].shard)) is not None:
+            return self.participants.outcome(engine, shard, command.txid) is not None
+        return False
 
     def is_loading(self) -> bool:
         return self.restores.closed_for != 0

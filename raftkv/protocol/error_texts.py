@@ -25,6 +25,9 @@ RESERVED_FOR_DELETIONS: Final = "is reserved for deletions"
 CLEARS_RETAINED: Final = "retained keys can't be deleted as a range; use a client of release 0.6.0 or later"
 """The whole reason of a `BadRequest` for a `Clear`. The client then deletes the keys in slices."""
 
+REPLACED_RETAINED: Final = "the size of the retained values that the transaction replaces"
+"""The `what` of a `TooLarge`. A Redis gateway adds advice to it."""
+
 
 def is_out_of_space(result: object) -> bool:
     """Whether `result` is the refusal of a nearly full disk, from a group or through a coordinator."""

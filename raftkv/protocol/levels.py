@@ -49,6 +49,9 @@ FLOOR: Final[Level] = PRESENT.floor
 SECURE_LEVEL: Final = 6
 """From this version on, a process that is open to the network exits, unless it has `--insecure`."""
 
+WHOLE_JOURNALS_LEVEL: Final = 6
+"""From this version on, journals keep every old value, even if a log entry exceeds the leader's budget."""
+
 DATABASES_PREFIX: Final = b"\xffredis-db"
 """The keys that begin like this belong to Redis' databases beyond 0. No text in UTF-8 does."""
 

@@ -177,7 +177,7 @@ RETAINED_PREFIX_BYTES_MAX: Final = 1_024
 RETENTION_MS_MIN: Final = 1_000
 RETENTION_MS_MAX: Final = 3_650 * 86_400_000
 JOURNAL_ENTRY_BYTES_MAX: Final = 32 * 1024 * 1024
-"""One log entry keeps old values until they add up to this size. Its later changes are recorded without them."""
+"""A leader keeps the retained values that one log entry replaces within this size."""
 
 PEER_UNACKED_TIMEOUT_MS = 3_000
 """A link between Raft peers, or a waiting handshake, is closed when the other host hasn't acknowledged data for so long

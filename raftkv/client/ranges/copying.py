@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.client.batches import BATCH_BYTES, BulkWrite
+from raftkv.client.batches import BATCH_BYTES, BulkWrite, in_halves
 from raftkv.client.collections import Collections
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.ranges.groups import Pair
@@ -165,7 +165,7 @@ class BatchedCopy:
                             if len(running) == BATCHES_AT_ONCE:
                                 await running.popleft()
                             self._call.unknown = self._bulk.has_begun = True
-                            running.append(asyncio.get_running_loop().create_task(self._copy_batch(batch)))
+                            running.append(asyncio.get_running_loop().create_task(in_halves(self._copy_batch, batch)))
                 while running:
                     await running.popleft()
             finally:
@@ -189,11 +189,9 @@ class BatchedCopy:
         try:
             count = await self._bulk.step(lambda: self._kv.run_transaction(body))
         except TooLarge as error:
-            if len(batch) == 1:
-                self._too_large = self._too_large or error
-                return
-            await self._copy_batch(batch[: len(batch) // 2])
-            await self._copy_batch(batch[len(batch) // 2 :])
+            if len(batch) > 1:
+                raise
+            self._too_large = self._too_large or error
         else:
             await self._tally.add(count)
 

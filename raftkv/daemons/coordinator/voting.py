@@ -20,7 +20,7 @@ from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTr
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnProbe, TxnVote
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, VOTED, YES
-from raftkv.protocol.errors import Aborted, Busy, Conflict, Expired, OutcomeUnknown, RaftKVError
+from raftkv.protocol.errors import Aborted, Busy, Conflict, Expired, OutcomeUnknown, RaftKVError, TooLarge
 
 
 class Ballot:
@@ -65,8 +65,8 @@ class Ballot:
         elif isinstance(vote, Expired):
             self._refusal, self._is_exact = vote, requests.is_exact
             self.probe()
-        elif isinstance(vote, Busy):  # this is no vote: an earlier request may have got a yes
-            self._refusal = Aborted(vote.what)
+        elif isinstance(vote, (Busy, TooLarge)):  # this is no vote: an earlier request may have got a yes
+            self._refusal = Aborted(vote.what) if isinstance(vote, Busy) else vote
             self.probe()
         else:  # the txid is in use for different contents, which this leader must not decide
             self._stop_requests()

@@ -17,7 +17,6 @@ from raftkv.daemons.replica.timeline import PENDING, Batch, Timeline
 from raftkv.daemons.replica.waiting import Deliver, Waiter
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import WriteRun
-from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
 from raftkv.raft import errors as refusal
@@ -94,10 +93,10 @@ class WriteQueue:
         """The commands that don't count as clients' requests."""
         self.screen: Callable[[Command, int], RaftKVError | None] | None = None
         """While this is set, it gets each command and its size, and returns a refusal if that must not be logged."""
-        self.commands_max = BATCH_COMMANDS_MAX
-        """A role may lower this, if its commands can be expensive to apply."""
-        self.weighs_commits = False
-        """While this is set, each write of a transaction counts as a command. Pipelined writes may be transactions."""
+        self.admit: Callable[[list[Command]], int | RaftKVError] = len
+        """Gets the commands for the next entry. Returns how many of them it may have, or the first one's refusal."""
+        self.is_waiting = False
+        """Set when `admit` has returned 0. It is called again once an entry is applied, or the role resets this."""
         self.preface: Callable[[], Command | None] | None = None
         """While this is set, it may return a command that precedes all others in the next entry."""
         self._client_queued_ms = 0
@@ -158,7 +157,7 @@ class WriteQueue:
 
     def may_propose(self) -> bool:
         """Whether the queued commands may be proposed now. If not, they wait to share an entry."""
-        if self.is_holding:
+        if self.is_holding or self.is_waiting:
             return False
         if self._is_paced:
             self._is_paced = self._now_ms() < self._paused_until_ms + PACED_MS
@@ -170,7 +169,7 @@ class WriteQueue:
         uncommitted = self._uncommitted()
         return len(in_flight) < ENTRIES_IN_FLIGHT_MAX and (
             uncommitted == 0
-            or self._pending_weight >= self.commands_max
+            or self._pending_weight >= BATCH_COMMANDS_MAX
             or self._pending_bytes >= BATCH_BYTES_MAX
             or self._now_ms() - self._proposed_ms >= self._share_ms(uncommitted)
         )
@@ -202,8 +201,13 @@ class WriteQueue:
         """Propose the queued commands, in as many entries as they need and `may_propose` allows."""
         while self._encoded and self.may_propose():
             count = len(self._encoded)
-            if self._pending_weight > self.commands_max or self._pending_bytes > BATCH_BYTES_MAX or self.weighs_commits:
+            if self._pending_weight > BATCH_COMMANDS_MAX or self._pending_bytes > BATCH_BYTES_MAX:
                 count = self._fitting()
+            admitted = self.admit(self.commands[:count])
+            if admitted == 0:
+                self.is_waiting = True
+                return
+            count = 1 if isinstance(admitted, RaftKVError) else admitted
             self._last_count, self._seen = count, 0
             encoded, self._encoded = self._encoded[:count], self._encoded[count:]
             commands, self.commands = self.commands[:count], self.commands[count:]
@@ -216,6 +220,9 @@ class WriteQueue:
                 self._client_queued_ms = 0
             elif client_queued_ms:  # the rest may include a client's command, whose time isn't known
                 self._client_queued_ms = now_ms if any(map(self._is_clients, self.commands)) else 0
+            if isinstance(admitted, RaftKVError):
+                self._fail(waiters, admitted)
+                continue
             first = None if self.preface is None else self.preface()
             if first is not None:
                 body, count, commands = first.encode() + body, count + 1, [first, *commands]
@@ -238,18 +245,15 @@ class WriteQueue:
         total_bytes = weight = 0
         for count, encoded in enumerate(self._encoded):
             total_bytes += len(encoded)
-            command = self.commands[count]
-            if self.weighs_commits and type(command) is TxnCommit:
-                weight += sum(len(part.writes) for part in command.parts)
-            else:
-                weight += _weight(command)
-            if (total_bytes > BATCH_BYTES_MAX or weight > self.commands_max) and count:
+            weight += _weight(self.commands[count])
+            if (total_bytes > BATCH_BYTES_MAX or weight > BATCH_COMMANDS_MAX) and count:
                 return count
         return len(self._encoded)
 
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
-        if self._encoded and not self.is_held and len(self._logged) < (1 if self._is_paced else ENTRIES_IN_FLIGHT_MAX):
+        has_room = len(self._logged) < (1 if self._is_paced else ENTRIES_IN_FLIGHT_MAX)
+        if self._encoded and has_room and not self.is_held and not self.is_waiting:
             shared_ms = self._proposed_ms + self._share_ms(self._uncommitted())
             return min(latest_ms, max(self._paused_until_ms, self._held_until_ms, shared_ms))
         return latest_ms
@@ -277,6 +281,7 @@ class WriteQueue:
         refused, self._callers = self._callers, []
         self._encoded, self.commands, self._pending_bytes = [], [], 0
         self._client_queued_ms = self._pending_weight = 0
+        self.is_waiting = False
         self._times.clear()
         self._fail(refused, error)
 
@@ -311,6 +316,7 @@ class WriteQueue:
 
     def answer(self, entry: Entry, results: list[Result]) -> None:
         """Deliver the results of an applied entry to its waiters."""
+        self.is_waiting = False
         waiting = self._logged.pop(entry.index, None)
         if waiting is None:
             return

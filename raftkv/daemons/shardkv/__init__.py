@@ -24,6 +24,7 @@
     reaper          frees the pages of deleted collections
     purges          removes expired keys on time
     journals        logs the time for journals, and trims them
+    entry_budget    limits the old values that one log entry adds to journals
 
 The corresponding state machine logic is in `machines/`.
 """

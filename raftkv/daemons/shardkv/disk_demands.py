@@ -13,22 +13,20 @@ from raftkv.machines.collections import operations as ops
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.commands import keys
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.maintenance import RestoreFill, RestorePieces
-from raftkv.machines.commands.transactions import TxnCommit, WithParts
+from raftkv.machines.commands.transactions import WithParts
+from raftkv.machines.group.effects import EDIT, EFFECTS, Change, Effect, changes_of
 from raftkv.machines.group.journals import is_retained
+from raftkv.machines.group.keyspace import key_of
+from raftkv.machines.group.slices import plan_slice
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import LONG_QUEUE_BYTES, LONG_QUEUE_ELEMENTS, SMALL_WRITE_BYTES
-from raftkv.storage.engine import StorageEngine
+from raftkv.storage.engine import Overlay, StorageEngine
 
 POPPED_KEYS_MAX: Final = 1_024
 HUGE_SET_MEMBERS: Final = 10_000
 """A single ZADD onto so many members counts as a push even if none was popped, because the consumers may be down."""
 
-_STRING_WRITES: Final = (
-    keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, keys.IncrExpiring,
-    keys.IncrCapped, keys.Overwrite,
-)  # fmt: skip
 _ADDING: Final = frozenset((
     ops.HASH_PUT, ops.HASH_INCR, ops.HASH_INCR_FLOAT, ops.SET_ADD, ops.LIST_PUSH, ops.LIST_SET, ops.LIST_INSERT,
     ops.SORTED_ADD, ops.STREAM_ADD, ops.STREAM_SET_ID,
@@ -37,6 +35,11 @@ POPS: Final = frozenset((ops.LIST_POP, ops.LIST_TAKE, ops.SET_POP, ops.SORTED_PO
 REMOVALS: Final = frozenset((ops.LIST_TRIM, ops.SORTED_REMOVE, ops.SORTED_REMOVE_RANGE))
 """These count as pops in a transaction that has read the collection, which is how schedulers take the due jobs. A rate
 limiter also adds to it, and so doesn't count."""
+_NOT_ADDING: Final = POPS | REMOVALS | {
+    ops.DELETE, ops.EXPIRE, ops.ACKNOWLEDGE, ops.REQUEUE, ops.HASH_REMOVE, ops.SET_REMOVE, ops.LIST_REMOVE,
+    ops.STREAM_REMOVE, ops.STREAM_TRIM,
+}  # fmt: skip
+assert {number for number, spec in ops.OPERATIONS.items() if spec.writes} == _ADDING | _NOT_ADDING
 EXEMPT_FLAGS: Final = ops.BY_CONSUMER | ops.QUIET
 """A push with one of these flags passes a job on, and is no new work. LMOVE's push is QUIET."""
 
@@ -46,12 +49,13 @@ class Demand:
     """What a command does. All fields are false for a deletion that no journal records."""
 
     is_bulk: bool = False
-    """It writes large strings, restores data, or is a producer's push onto a long queue."""
+    """It writes or copies large strings, restores data, or is a producer's push onto a long queue."""
     pops: bool = False
     adds_strings: bool = False
     adds_elements: bool = False
-    deletes_retained: bool = False
-    """It frees no space, because a journal keeps the deleted values."""
+    fills_journal: bool = False
+    """It changes a retained key, so it takes space even if it is a deletion."""
+    copied_bytes: int = 0
 
 
 class _Edit(NamedTuple):
@@ -72,15 +76,11 @@ class Demands:
 
     def of(self, engine: StorageEngine, command: Command, size_bytes: int) -> Demand:
         """Classify a command whose encoding has `size_bytes`."""
-        demand = Demand(is_bulk=isinstance(command, (RestoreFill, RestorePieces)))
-        demand.adds_strings = isinstance(command, _STRING_WRITES) or (
-            isinstance(command, WithParts)
-            and any(item is not None and not _encoded(item) for part in command.parts for _, item in part.writes)
-        )
+        effect = EFFECTS[type(command)]
+        demand = Demand(is_bulk=effect is Effect.LOADS or (effect is Effect.LOCKS and size_bytes > SMALL_WRITE_BYTES))
+        demand.adds_strings = any(change.action in (keys.STORE, keys.EXTEND) for change in changes_of(command))
         if isinstance(command, keys.WriteRun):
-            demand.adds_strings = any(step.action in (keys.STORE, keys.EXTEND) for step in command.steps)
             size_bytes = max(len(step.key) + len(step.value) for step in command.steps)  # they are separate writes
-        demand.deletes_retained = self._deletes_retained(command)
         for edit in _edits(command):
             size_bytes -= len(edit.encoded)
             operations = _decoded(edit.encoded)
@@ -94,25 +94,28 @@ class Demands:
         demand.is_bulk |= demand.adds_strings and size_bytes > SMALL_WRITE_BYTES
         return demand
 
-    def is_repeated(self, engine: StorageEngine, command: Command) -> bool:
-        """Whether a command is a retry whose result is recorded. Refusing it would lose the reply to a pop."""
-        serving = self._machine.shards.serving
-        if isinstance(command, keys.ShardWrite) and command.shard in serving:
-            return self._machine.has_reply(engine, serving[command.shard], command)
-        if isinstance(command, TxnCommit) and (shard := serving.get(command.parts[0].shard)) is not None:
-            return self._machine.participants.outcome(engine, shard, command.txid) is not None
-        return False
+    def add_copies(self, engine: StorageEngine, command: Command, demand: Demand) -> None:
+        """Add the stored values that a command writes again: into journals, and with a suffix or another TTL."""
+        machine = self._machine
+        for change in self._sliced(engine, command) if isinstance(command, keys.DeleteSlice) else changes_of(command):
+            if (shard := machine.shards.serving.get(change.shard)) is None:
+                continue
+            journals = sum(map(change.key.startswith, shard.retained))
+            copies = journals + (change.action in (keys.EXTEND, keys.SET_TTL))
+            size_bytes = copies and copies * machine.keyspace.string_bytes(engine, shard, change.key)
+            demand.copied_bytes += size_bytes
+            demand.fills_journal |= journals > 0 and (change.action != EDIT or size_bytes > 0)
+            if (size_bytes if isinstance(command, keys.WriteRun) else demand.copied_bytes) > SMALL_WRITE_BYTES:
+                demand.is_bulk = True
+                return
 
-    def _deletes_retained(self, command: Command) -> bool:
-        serving = self._machine.shards.serving
-        if isinstance(command, keys.DeleteSlice):
-            return command.shard in serving and is_retained(serving[command.shard], command.prefix)
-        deleted = [(command.shard, command.key)] if isinstance(command, (keys.Delete, keys.DeleteIf)) else []
-        if isinstance(command, WithParts):
-            deleted = [(part.shard, key) for part in command.parts for key, item in part.writes if item is None]
-        elif isinstance(command, keys.WriteRun):
-            deleted = [(step.shard, step.key) for step in command.steps if step.action == keys.REMOVE]
-        return any(shard in serving and key.startswith(serving[shard].retained) for shard, key in deleted)
+    def _sliced(self, engine: StorageEngine, command: keys.DeleteSlice) -> list[Change]:
+        machine, bounds = self._machine, (command.prefix, command.low, command.high)
+        shard = machine.shards.serving.get(command.shard)
+        if shard is None or not is_retained(shard, command.prefix):
+            return []
+        plan = plan_slice(machine.keyspace, Overlay(engine), shard, *bounds, command.rows_max, machine.map_time_ms)
+        return [Change(shard.number, key_of(shard, row_key), keys.REMOVE) for row_key, _ in plan.rows]
 
     def _note_popped(self, key: bytes) -> None:
         self._popped.pop(key, None)

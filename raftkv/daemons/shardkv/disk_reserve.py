@@ -72,7 +72,7 @@ _REFUSED: Final = {
     Stage.POPS: "pops",
     Stage.WRITES: "writes that add data",
 }
-_RETAINED: Final = "deleting retained keys frees no space before `raftkv-ctl retain PREFIX --off`"
+_RETAINED: Final = "changing or deleting retained keys takes space, until `raftkv-ctl retain PREFIX --off`"
 
 
 class Space(NamedTuple):
@@ -197,8 +197,11 @@ class DiskReserve:
             return None
         engine = self._store.engine
         demand = self._demands.of(engine, command, size_bytes)
-        if text := self._refusal_of(demand, size_bytes):
-            return None if self._demands.is_repeated(engine, command) else Busy(text)
+        if self._stage and not demand.is_bulk:
+            self._demands.add_copies(engine, command, demand)
+        if text := self._refusal_of(demand, size_bytes + demand.copied_bytes):
+            advice = f"; {_RETAINED}" if demand.fills_journal else ""
+            return None if self._machine.is_repeated(engine, command) else Busy(text + advice)
         if demand.pops and self._now_s() < self._state.informed_s:  # gateways and coordinators retry this error
             return Unavailable("this replica has just started, and doesn't know yet whether other groups have space")
         return None
@@ -213,8 +216,8 @@ class DiskReserve:
         if (demand.adds_strings or demand.adds_elements) and self._stage >= Stage.WRITES:
             is_allowed = self._take_allowance(demand.adds_elements, size_bytes)
             return "" if is_allowed else self._fullest.refusal(Stage.WRITES)
-        if demand.deletes_retained and self._stage >= Stage.WRITES:
-            return f"{self._fullest.refusal(Stage.WRITES)}; {_RETAINED}"
+        if demand.fills_journal and self._stage >= Stage.WRITES:
+            return self._fullest.refusal(Stage.WRITES)
         return ""
 
     def _take_allowance(self, adds_elements: bool, size_bytes: int) -> bool:

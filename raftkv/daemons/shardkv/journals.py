@@ -1,4 +1,4 @@
-"""The leader's part in journals: it logs the time for their records, limits its entries, and trims them.
+"""The leader's part in journals: it logs the time for their records, and trims them.
 
 The replicated clocks can't tell users when a change happened, because they stop during outages. Trimming uses only
 cluster time, so that a wrong wall clock erases nothing.
@@ -12,11 +12,9 @@ from typing import Final
 from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.replica.proposals import submit
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.replica.writes import BATCH_COMMANDS_MAX
 from raftkv.machines.commands.maintenance import Trim, WallTime
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK
-from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime.wall_clock import wall_clock
 
 ROUND_GAP_S: Final = 1.0
@@ -44,6 +42,12 @@ class EntryClock:
         """The last term in which this replica has received a `Retain`."""
 
     def preface(self) -> WallTime | None:
+        if not self.may_have_rules():
+            return None
+        return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms_max())
+
+    def may_have_rules(self) -> bool:
+        """Whether the group may have a retention rule when the next entry is applied."""
         shards, raft = self._machine.shards, self._replica.raft
         term = raft.term
         if (
@@ -52,23 +56,12 @@ class EntryClock:
             and self._replica.applied_index >= raft.commit_index
         ):
             self._applied_term = term
-        may_be_needed = (
+        return (
             len(shards.journals.retaining) > 0
             or len(shards.here) > len(shards.serving)  # such a shard may have rules when it is served
             or self.retain_term == term
             or self._applied_term != term  # a new leader may not have applied a rule yet
         )
-        if not may_be_needed:
-            return None
-        return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms_max())
-
-
-def commands_max(machine: KvMachine) -> int:
-    """Return how many commands may share an entry, so that single writes never exceed its limit on old values."""
-    journals = machine.shards.journals
-    if not journals.retaining:
-        return BATCH_COMMANDS_MAX
-    return min(BATCH_COMMANDS_MAX, JOURNAL_ENTRY_BYTES_MAX // (journals.largest_bytes or 1))
 
 
 async def trim_journals(machine: KvMachine, replica: Replica, view: ControllerView) -> None:

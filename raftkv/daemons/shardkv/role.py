@@ -17,6 +17,7 @@ from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.inspection.sizes import Sizes
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.disk_reserve import ReserveState
+from raftkv.daemons.shardkv.entry_budget import EntryBudget
 from raftkv.daemons.shardkv.journals import EntryClock
 from raftkv.daemons.shardkv.lock_listing import LockListing
 from raftkv.daemons.shardkv.lock_waits import LockWaits
@@ -90,6 +91,7 @@ class ShardKvRole:
         replica.writes.screen = self._reserve.screen
         clock = EntryClock(replica, machine, view)
         replica.writes.preface = clock.preface
+        replica.writes.admit = EntryBudget(replica, machine, clock).admit
 
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)

@@ -9,10 +9,9 @@ from raftkv.daemons.context import Context
 from raftkv.daemons.histogram import LONG_BOUNDS_S, Histogram
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.writes import BATCH_COMMANDS_MAX
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
-from raftkv.daemons.shardkv.journals import commands_max, trim_journals
+from raftkv.daemons.shardkv.journals import trim_journals
 from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
@@ -61,14 +60,9 @@ class LeaderTerm:
         if self._machine.shards.journals.retaining and not self._is_trimming:
             self._is_trimming = True
             self._tasks.start(self._trim(), "trimmer")
-        if self._is_trimming:
-            self._replica.writes.commands_max = commands_max(self._machine)
-            self._replica.writes.weighs_commits = bool(self._machine.shards.journals.retaining)
 
     def close(self) -> None:
         self._tasks.cancel()
-        self._replica.writes.commands_max = BATCH_COMMANDS_MAX
-        self._replica.writes.weighs_commits = False
         self.reserve.close()
         self._follower.close()
         self.moves.close()

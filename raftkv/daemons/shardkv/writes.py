@@ -18,11 +18,9 @@ from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, DeleteIf, DeleteSlice, Operate, Retain, ShardWrite
-from raftkv.machines.group.journals import is_retained
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import CODE, HOLDER, LOCKED
-from raftkv.protocol.error_texts import CLEARS_RETAINED
-from raftkv.protocol.errors import BadRequest, Locked
+from raftkv.protocol.errors import Locked
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.storage.store import Store
@@ -49,7 +47,6 @@ class WriteRequests:
         clock: EntryClock,
     ) -> None:
         self._clock = clock
-        self._store = store
         self._throttle = throttle
         self._machine = machine
         self._serving = serving
@@ -83,8 +80,6 @@ class WriteRequests:
         elif type(command) is Retain:
             self._clock.retain_term = self._serving.replica.raft.term
             self._serving.replica.submit(raw, client.deliver, request_id, command)
-        elif type(command) is Clear and self._clears_retained(command):
-            client.refuse(request_id, BadRequest(CLEARS_RETAINED))
         elif self._waits and self._waits.has_queue((command.shard, command.subject)):
             self._machine.shards.samples.conflict(command.subject)
             self._wait_for_lock(writing, None)  # behind the earlier writes
@@ -92,13 +87,6 @@ class WriteRequests:
             self._serving.replica.submit(raw, self._answer, writing, command)
             if self._lock_queues.queues and type(command) is DeleteIf:
                 self._lock_queues.releasing(command.key)
-
-    def _clears_retained(self, clear: Clear) -> bool:
-        """Whether a new `Clear` would leave a gap in a journal. Only the leader may refuse it; see `journals.py`."""
-        shard = self._machine.shards.serving.get(clear.shard)
-        if shard is None or not is_retained(shard, clear.prefix, clear.spared):
-            return False
-        return not self._machine.has_reply(self._store.engine, shard, clear)
 
     def _answer(self, writing: Writing, result: Any) -> None:
         client, request_id, _raw, command, _deadline_s = writing

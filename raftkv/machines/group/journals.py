@@ -33,6 +33,7 @@ from raftkv.machines.group.journal_rows import (
 from raftkv.machines.results import OK, TOO_LARGE, Result
 from raftkv.machines.rows import CLOCKS_KEY, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.txids import txid_ms
+from raftkv.protocol.levels import WHOLE_JOURNALS_LEVEL
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, RETAINED_PREFIXES_MAX
 from raftkv.protocol.parts import Write
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
@@ -61,12 +62,13 @@ class Journals:
         self.is_enabled = True
         """Salvage turns this off before it loads the machine: reading old values would make blind writes uncertain."""
         self.retaining: set[int] = set()
-        self.largest_bytes = 0
-        """The largest retained value that this process has written or replaced. It is a hint for the leader."""
+        self.entry_bytes_max = JOURNAL_ENTRY_BYTES_MAX
+        """The simulator lowers this on all replicas."""
         self.is_in_transaction = False
         self._txn_ms = 0
         self._ordinal = 0
-        self._kept_bytes = 0
+        self.kept_bytes = 0
+        """The size of the old values that the current entry has recorded."""
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:
@@ -120,15 +122,11 @@ class Journals:
     # ---- recording
 
     def begin_entry(self) -> None:
-        self._ordinal = self._kept_bytes = 0
+        self._ordinal = self.kept_bytes = 0
 
     @property
     def keeps_values(self) -> bool:
-        return self._kept_bytes < JOURNAL_ENTRY_BYTES_MAX
-
-    def note_value(self, value: bytes) -> None:
-        if len(value) > self.largest_bytes:
-            self.largest_bytes = len(value)
+        return self._shards.level >= WHOLE_JOURNALS_LEVEL or self.kept_bytes < self.entry_bytes_max
 
     def record(
         self, view: Overlay, shard: Shard, event: int, key: bytes, was: int, version: int, value: bytes, ttl_ms: int
@@ -137,8 +135,7 @@ class Journals:
         position: bytes = _pack_position(shard.revision, self._ordinal)
         now_us, cluster_ms = self._now_us(), self._cluster_ms()
         self._ordinal += 1
-        self._kept_bytes += len(value)
-        self.note_value(value)
+        self.kept_bytes += len(value)
         for rule in shard.rules:
             if key.startswith(rule.prefix):
                 if self._txn_ms > rule.txn_ms:  # only here, because a restart loads it from the last record

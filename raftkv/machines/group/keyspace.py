@@ -282,6 +282,14 @@ class Keyspace:
         value, version = unpack_value(row)
         return Found(value, version, 0, expiry_of(row), 0, kind_of(row))
 
+    def string_bytes(self, rows: RowSource, shard: Shard, key: bytes) -> int:
+        """Return the size of the key's string; 0 if the key is absent, has expired, or holds a collection."""
+        row = rows.get(shard.value_prefix + key)
+        if row is None or kind_of(row) or not self.is_live(shard, row):
+            return 0
+        value, _ = unpack_value(row)
+        return len(value)
+
     def version(self, view: Overlay, shard: Shard, key: bytes) -> int:
         """Return the key's version, by which a transaction detects whether the key has changed since it was read."""
         row = view.head(shard.value_prefix + key)
@@ -464,7 +472,6 @@ class Keyspace:
         """Write a value row at the shard's current revision."""
         if shard.retained and key.startswith(shard.retained):
             self._record(view, shard, kind, key)
-            self._journals.note_value(value)
         if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
             row = _pack_header(0, shard.revision) + value  # `pack_value`, inlined
             view.put(shard.value_prefix + key, row)

@@ -14,7 +14,7 @@ WAS_STRING: Final = 1
 WAS_EXPIRED: Final = 2
 WAS_COLLECTION: Final = 3
 NOT_KEPT: Final = 4
-"""What a change replaced. Only WAS_STRING comes with a value. NOT_KEPT is a string beyond its log entry's limit."""
+"""What a change replaced. Only WAS_STRING comes with a value. NOT_KEPT is a string that cluster version 5 dropped."""
 
 UnixUs = Annotated[int, Meta(ge=0, lt=1 << 57)]
 

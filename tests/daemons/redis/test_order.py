@@ -138,12 +138,12 @@ def test_a_rejected_run_is_dropped_once_its_client_has_gone(level: int) -> None:
     on_a_leader(script, level=level)
 
 
-def test_a_log_entry_has_no_more_writes_than_its_limit() -> None:
-    """Journals lower the limit, because an entry keeps only so many old values."""
+def test_a_log_entry_has_no_more_writes_than_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("raftkv.daemons.replica.writes", "raftkv.daemons.redis.execution.router"):
+        monkeypatch.setattr(f"{module}.BATCH_COMMANDS_MAX", 4)
 
     async def script(rig: RedisRig) -> None:
         replica = rig.rig.replica
-        replica.writes.commands_max = 4
         before = replica.raft.last_index
         transports = [rig.send(*(f"SET {name}{number} 1" for number in range(7))) for name in "ab"]
         await rig.settle()
@@ -153,19 +153,6 @@ def test_a_log_entry_has_no_more_writes_than_its_limit() -> None:
         assert sorted(sum(len(run.steps) for run in each) for each in runs) == [3, 3, 4, 4]
 
     on_a_leader(script)
-
-
-def test_runs_that_are_transactions_keep_that_limit_under_a_rule() -> None:
-    async def script(rig: RedisRig) -> None:
-        replica = rig.rig.replica
-        replica.writes.commands_max, replica.writes.weighs_commits = 4, True
-        before = replica.raft.last_index
-        transports = [rig.send(*(f"SET {name}{number} 1" for number in range(3))) for name in "ab"]
-        await rig.settle()
-        assert [decoded(each.sent) for each in transports] == [[b"OK"] * 3] * 2
-        assert replica.raft.last_index == before + 2
-
-    on_a_leader(script, level=5)
 
 
 @pytest.mark.parametrize("error", [Locked(b"t" * 16), OutcomeUnknown("this write")])

@@ -1,91 +1,43 @@
 """What a leader refuses on a low disk: a real replica in virtual time."""
 
 import asyncio
-import random
-from itertools import count
 from types import SimpleNamespace
 
 import pytest
 
-from raftkv.daemons.context import Context
-from raftkv.daemons.controller_view import ControllerView
-from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv import disk_demands, disk_reserve
 from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, Space, Stage, fullest_needed
 from raftkv.daemons.shardkv.role import ShardKvRole
-from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands.keys import REMOVE, STORE, Delete, DeleteSlice, Operate, Put, Retain, RunStep, WriteRun
-from raftkv.machines.commands.transactions import TxnCommit
+from raftkv.machines.commands.keys import (
+    REMOVE,
+    STORE,
+    Delete,
+    DeleteSlice,
+    ExpireIf,
+    Put,
+    Retain,
+)
+from raftkv.machines.commands.transactions import TxnLock
+from raftkv.machines.group.effects import EFFECTS, Effect
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Unavailable
-from raftkv.protocol.parts import Part
 from raftkv.protocol.replies.migration import DiskRoom
 from raftkv.protocol.requests.migration import PausePops
-from tests.daemons.rig import CLIENT, Rig
+from tests.daemons.shardkv import leader_rig
+from tests.daemons.shardkv.leader_rig import commit, edit, operate, replacing, run_of, write
 from tests.virtual import run_virtual
 
-MIB = 1 << 20
 POP, PUSH, RECORD = [op.LIST_POP, 0, 1], [op.LIST_PUSH, 0, b"job"], [op.HASH_PUT, 0, b"job", bytes(100_000)]
 TRIM, ZADD = [op.LIST_TRIM, 1, -1], [op.SORTED_ADD, 0, 1.0, b"job"]
-SEQS = count(1)
 
 
-def write(kind, key, *fields):
-    seq = next(SEQS)
-    return kind(0, CLIENT, seq, seq, 1 << 50, key, *fields)
-
-
-def operate(key, *operations):
-    return write(Operate, key, op.encode_operations(list(operations)))
-
-
-def commit(*items, reads=(), key=b"long"):
-    writes = [(key, item) for item in items]
-    return TxnCommit(next(SEQS).to_bytes(16), [Part(0, [(each, 1) for each in reads], writes)])
-
-
-def run_of(action, value=b"", key=b"k"):
-    return WriteRun([RunStep(0, key, None, action, value, 0, 0)] * 3)
-
-
-def edit(*operations):
-    return [op.encode_operations(list(operations)), bytes(16)]
-
-
-class Leader:
-    async def start(self, free_mib):
-        self.rig = rig = await (await Rig(snapshot_bytes=1 << 30).start()).lead()
-        machine = rig.replica.machine
-        machine.set_level(6)
-        rig.replica.applier.too_early = frozenset()
+class Leader(leader_rig.Leader):
+    async def fill(self):
         await self.run(operate(b"long", [op.LIST_PUSH, 0, *[b"job"] * 150]))
         await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
         await self.run(operate(b"huge", [op.SORTED_ADD, 0, *(each for n in range(200) for each in (1.0, b"%d" % n))]))
-        self.free_mib = free_mib
-        rig.store.free_bytes = lambda: self.free_mib * MIB
-        options = DaemonOptions(
-            "shardkv", 0, "rig:1", {0: "rig:1"}, "data", gid=1, controllers=("c:1",), supervision=SimpleNamespace()
-        )
-        tasks = Tasks(lambda name, error: pytest.fail(name))
-        context = Context(options, rig.replica, ControllerView("rig"), tasks, random.Random(1), Failpoints())
-        self.role = ShardKvRole(context, machine)
-        self.role.role_changed("leader", 1)
-        self.reserve = self.role.leader.reserve
-        return self
-
-    async def run(self, command):
-        done = asyncio.get_running_loop().create_future()
-        self.rig.replica.submit(command.encode(), lambda _, result: done.set_result(result), None)
-        return await done
-
-    async def refuses(self, command):
-        return is_out_of_space(await self.run(command))
-
-    async def leave_free(self, free_mib, wait_s=1.0):
-        self.free_mib = free_mib
-        await asyncio.sleep(wait_s)
+        await self.run(write(Put, b"r/1", b"v", None))
 
 
 @pytest.mark.parametrize(
@@ -114,6 +66,9 @@ class Leader:
         (lambda: run_of(STORE, bytes(10_000)), 128),
         (lambda: run_of(REMOVE), 0),
         (lambda: commit(edit(TRIM)), 0),
+        (lambda: write(ExpireIf, b"r/1", None, 60_000), 0),
+        (lambda: TxnLock(bytes(16), bytes(16), 0, [b"k"]), 0),
+        (lambda: TxnLock(bytes(16), bytes(16), 0, [bytes([n]) * 8_000 for n in range(3)]), 256),
     ],
 )
 def test_each_kind_of_command_has_its_threshold(make, refused_below_mib, monkeypatch):
@@ -134,7 +89,7 @@ def test_each_kind_of_command_has_its_threshold(make, refused_below_mib, monkeyp
 def test_deleting_retained_keys_is_refused_until_the_rule_is_removed():
     def deletions():
         of_keys = [write(Delete, b"r/1"), commit(None, key=b"r/1"), run_of(REMOVE, key=b"r/1")]
-        return [*of_keys, write(DeleteSlice, b"", b"r", None, 9)]
+        return [*of_keys, write(ExpireIf, b"r/1", None, 60_000), write(DeleteSlice, b"", b"r", None, 9)]
 
     async def scenario():
         leader = await Leader().start(100)
@@ -143,8 +98,59 @@ def test_deleting_retained_keys_is_refused_until_the_rule_is_removed():
             refusal = await leader.run(deletion)
             assert is_out_of_space(refusal) and "retain PREFIX --off" in str(refusal)
         assert not await leader.refuses(write(Delete, b"other"))
+        assert not await leader.refuses(write(DeleteSlice, b"", b"", b"r", 9))
         assert await leader.run(write(Retain, b"r/", 0, False)) == [0, True]
         assert not any([await leader.refuses(each) for each in deletions()])
+
+    run_virtual(scenario())
+
+
+def test_the_examples_have_every_command_that_changes_keys():
+    changing = (Effect.WRITES, Effect.DELETES_SLICE, Effect.DELETES_RANGE)
+    assert {type(each) for each in replacing(b"k", b"")} == {kind for kind in EFFECTS if EFFECTS[kind] in changing}
+
+
+@pytest.mark.parametrize("has_rule", [False, True])
+@pytest.mark.parametrize("free_mib", [200, 150, 100])
+def test_no_command_copies_a_large_value_on_a_low_disk(free_mib, has_rule):
+    """The disk runs low right before the commands, so that the allowance would admit small writes."""
+    value = bytes(50_000)
+
+    async def scenario():
+        leader = await Leader().start(500)
+        commands = [replacing(b"big/%02d" % at, value)[at] for at in range(len(replacing(b"", b"")))]
+        for at in range(len(commands)):
+            await leader.run(write(Put, b"big/%02d" % at, value, None))
+        await leader.run(write(Retain, b"big/", 60_000 * has_rule, False))
+        await leader.leave_free(free_mib)
+        engine, sizes = leader.rig.store.engine, []
+
+        def measure(changes, *others, write=engine.write):
+            sizes.extend(len(row or b"") for row in changes.values())
+            write(changes, *others)
+
+        engine.write = measure
+        refused = [await leader.refuses(command) for command in commands]
+        assert max(sizes, default=0) < 1_000
+        deletions = [
+            each for each, command in zip(refused, commands, strict=True) if "Delete" in type(command).__name__
+        ]
+        assert deletions == [has_rule] * 3
+
+    run_virtual(scenario())
+
+
+def test_old_values_count_against_the_allowance(monkeypatch):
+    monkeypatch.setattr(disk_reserve, "ALLOWANCE_BYTES", 50_000)
+
+    async def scenario():
+        leader = await Leader().start(200)
+        await leader.run(write(Retain, b"r/", 60_000, False))
+        for number in range(6):
+            await leader.run(write(Put, b"r/%d" % number, bytes(10_000), None))
+        await leader.leave_free(100, 0.5)
+        refused = [await leader.refuses(write(Put, b"r/%d" % number, b"", None)) for number in range(6)]
+        assert refused == [False] * 4 + [True] * 2
 
     run_virtual(scenario())
 

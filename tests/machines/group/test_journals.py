@@ -196,12 +196,14 @@ def test_unconfirmed_rule_cannot_be_read_and_its_changes_end_up_below_the_floor(
     assert raised.value.floor_us == UNIX_US + 2_000
 
 
-def test_entry_keeps_a_limited_size_of_old_values(monkeypatch):
+@pytest.mark.parametrize(("level", "last"), [(5, (NOT_KEPT, 0)), (6, (WAS_STRING, 100))])
+def test_only_version_5_drops_old_values_beyond_the_budget(monkeypatch, level, last):
     monkeypatch.setattr(journals, "JOURNAL_ENTRY_BYTES_MAX", 250)
     group, keys = Retaining(), [b"a%d" % number for number in range(5)]
+    group.machine.set_level(level)
     group.run(*(put(key, bytes(100)) for key in keys))
     deleted = group.journaled(commit([[key, None] for key in keys[:4]]))
-    assert [(was, len(value)) for _, _, was, _, value in deleted] == [(WAS_STRING, 100)] * 3 + [(NOT_KEPT, 0)]
+    assert [(was, len(value)) for _, _, was, _, value in deleted] == [(WAS_STRING, 100)] * 3 + [last]
     assert group.journaled(put(keys[4])) == [(PUT, keys[4], WAS_STRING, 5, bytes(100))]
 
 

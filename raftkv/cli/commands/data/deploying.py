@@ -9,6 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, closing
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgpack
@@ -25,7 +26,7 @@ from raftkv.cli.output.differences import ADDED, CHANGED, REMOVED, Difference, s
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines, Previewed, Result, count
 from raftkv.cli.words import WORDS_SHOWN, show_word, show_words
-from raftkv.client.batches import BatchWriter, BulkWrite
+from raftkv.client.batches import BatchWriter, BulkWrite, in_halves
 from raftkv.client.ranges.comparing import Side
 from raftkv.client.ranges.names import DELIMITERS
 from raftkv.client.ranges.scan import key_range
@@ -33,7 +34,7 @@ from raftkv.client.txn.replacing import BY_EXPORT, ELEMENTS_MAX, collections_of,
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Collection, Value
 from raftkv.protocol.errors import RaftKVError, TooLarge, show
-from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, TXN_BYTES_MAX
+from raftkv.protocol.limits import TXN_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -69,12 +70,11 @@ async def _deploy(session: Session, call: Call) -> Done:
 
 async def preview_pruning(session: Session, call: Call) -> Result:
     """Tell the user which keys --prune would delete or replace. The confirmed call gets the source as it was read."""
-    source, replaced_bytes = await _load(session, call), 0
+    source = await _load(session, call)
     counts: Counter[str] = Counter()
     samples: dict[str, list[bytes]] = {ADDED: [], CHANGED: [], REMOVED: []}
     async with aclosing(_differences(session, call, source)) as differences:
         async for each in differences:
-            replaced_bytes += 0 if each.old is None else len(each.old.value)
             counts[each.change] += 1
             if len(samples[each.change]) <= WORDS_SHOWN:
                 samples[each.change].append(source.prefix + each.name)
@@ -89,10 +89,6 @@ async def preview_pruning(session: Session, call: Call) -> Result:
     lacks = f"the source lacks {count(counts[REMOVED], 'key')}"
     lacks += f" with the prefix {show_word(source.prefix)}" if source.prefix else ""
     note(f"{session.settings.program}: {lacks}: {show_words(samples[REMOVED])}")
-    if call.options.get("atomic") and replaced_bytes > JOURNAL_ENTRY_BYTES_MAX:
-        limit = f"one transaction keeps only {JOURNAL_ENTRY_BYTES_MAX >> 20} MiB of old values"
-        note(f"{session.settings.program}: with --atomic, this can't be undone: {limit}")
-        return Previewed({"source": source})
     return Previewed({"source": source, **await preview_undo(session, call, source.prefix)})
 
 
@@ -234,7 +230,7 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
         changed = f"at least {count(counts.total(), 'key')} changed; run the same command again to resume"
         return changed if bulk.has_begun else "nothing was stored"
 
-    writer = BatchWriter(store, await kv.shard_count())
+    writer = BatchWriter(partial(in_halves, store), await kv.shard_count())
     with progress(str(call), None) as show:
         try:
             with bulk:

@@ -126,11 +126,6 @@ class LocalStore:
     def has_write_runs(self) -> bool:
         return WriteRun not in self.machine.above
 
-    @property
-    def run_max(self) -> int:
-        """How many writes fit into one log entry. Journals that keep large old values lower this."""
-        return max(1, self._role.replica.writes.commands_max)
-
     def shard_here(self, key: bytes) -> int:
         """Return the key's shard if this group serves it, else -1. A key that is too long has -1, too."""
         shards = self.machine.shard_count

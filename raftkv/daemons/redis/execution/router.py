@@ -23,6 +23,7 @@ from raftkv.daemons.redis.execution.view import View, check_value
 from raftkv.daemons.redis.wire.errors import can_forward, ends_pipeline, refusal_of, timed_out
 from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
+from raftkv.daemons.replica.writes import BATCH_COMMANDS_MAX
 from raftkv.machines.commands.keys import REMOVE, RunStep, WriteRun
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.error_texts import is_out_of_space
@@ -128,7 +129,7 @@ class Runs:
 
     def start(self, route: Route, commands: list[Command]) -> None:
         if route is Route.WRITE and len(commands) > 1:
-            commands = commands[: self._local.run_max]
+            commands = commands[:BATCH_COMMANDS_MAX]
         self._commands = commands
         if route is Route.READ:
             self._local.when_readable(self._on_readable, None)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
 from raftkv.protocol import errors
-from raftkv.protocol.error_texts import IS_DAMAGED, RESERVED_FOR_DELETIONS
+from raftkv.protocol.error_texts import IS_DAMAGED, REPLACED_RETAINED, RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX
 
@@ -26,6 +26,7 @@ _WAYS_OUT: Final = {
     "the reply": "read, pop or remove the elements in smaller batches",
     "the number of the transaction's keys": f"a command, MULTI or script is one transaction, so {SPLIT_IT}",
     "the transaction": f"a command, MULTI or script is one transaction, so {SPLIT_IT}",
+    REPLACED_RETAINED: f"a command, MULTI or script is one transaction, so {SPLIT_IT}",
     "the command": SPLIT_IT,
 }
 """By `TooLarge.what`. A group can't send the advice itself, because sessions record its errors."""
@@ -77,7 +78,7 @@ def too_many_reruns(limit_bytes: int) -> RaftKVError:
 
 def suits_a_worker(result: Any, uses_collections: bool) -> bool:
     """Whether `result` is an error that a worker may avoid: it may read more, and it waits for pages without reruns."""
-    if not isinstance(result, errors.TooLarge) or result.what == "the transaction":
+    if not isinstance(result, errors.TooLarge) or result.what in ("the transaction", REPLACED_RETAINED):
         return False
     return uses_collections or result.what == _RERUNS
 
