@@ -204,6 +204,8 @@ OF_UNDO = (
     "retained keys cleared in slices",
     "past changes listed",
     "old version read",
+    "transaction refused for its old values",
+    "bulk write undone",
     "undo planned",
     "undo written",
     "undo of a key written",

@@ -26,6 +26,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime import long_work
 from raftkv.raft.entry import Entry
 from raftkv.sim.cold_reads import ColdReads
@@ -63,6 +64,7 @@ class World:
     """Whether wall clocks may be wrong in this run."""
     cpu_clock: Callable[[], float] | None = None
     """Gives each daemon a core of its own, on which it takes real CPU time. See `SimLoop.cpu_clock`."""
+    journal_entry_bytes_max: int = JOURNAL_ENTRY_BYTES_MAX
     after_command: list[Observer] = field(default_factory=list)
     """If there are any, the daemons have an `ObservedKvMachine` that calls them."""
 
@@ -458,7 +460,9 @@ class DaemonProcess(Process):
     def _machine(self, gid: int) -> KvMachine:
         if self.is_next:
             return NextKvMachine(gid)
-        return ObservedKvMachine(gid, self.world.after_command) if self.world.after_command else KvMachine(gid)
+        machine = ObservedKvMachine(gid, self.world.after_command) if self.world.after_command else KvMachine(gid)
+        machine.shards.journals.entry_bytes_max = self.world.journal_entry_bytes_max
+        return machine
 
     def _engine(self, directory: str) -> MemoryEngine:
         assert self.disk is not None

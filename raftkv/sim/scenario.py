@@ -252,6 +252,7 @@ class RetentionPlan:
     `mix` has the weight of each action, by the name of its method in `undo/`. The action "plans" checks so many `plans`
     from one snapshot. Wall clocks are wrong in the share `skewed` of the seeds; the others also check exactness.
     `also_retained` has prefixes of other workloads, separated by spaces. Their journals are checked, but never undone.
+    With `bulk_think_s`, one more user replaces large values (`undo/bulk.py`).
     """
 
     users: int = 0
@@ -260,6 +261,7 @@ class RetentionPlan:
     skewed: float = 0.6
     also_retained: str = ""
     keep_s: Range = (1.0, 4.0)
+    bulk_think_s: Range = (0.0, 0.0)
     think_s: Range = (0.05, 0.2)
     mix: dict[str, float] = field(
         default_factory=lambda: {

@@ -25,6 +25,7 @@
     growth            in the scenario `nodes-growth`: more replicas, groups and coordinator groups while machines fail
     forwarding        in the scenario `queues-nodes`: a node dies, stops or loses power right after a blocking pop,
                       and disks run low under producers and consumers
+    journals          in the scenario `undo-nodes`: disks run low while large retained values are replaced
     authentication    power loss right after a revocation, groups that leave and rejoin with a stale user table,
                       replaced replicas that keep running, clients that pose as daemons
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace as replace_fields
 
+from raftkv.client import kv
 from raftkv.client.kv import RaftKV
 from raftkv.client.undo import prefixes
 from raftkv.client.undo.changes import check_floor
@@ -18,9 +19,9 @@ from raftkv.client.undo.prefixes import UndoPlan
 from raftkv.client.undo.rules import Journal
 from raftkv.client.undo.steps import Step
 from raftkv.daemons import failpoints
-from raftkv.daemons.shardkv import term
+from raftkv.daemons.shardkv import entry_budget, term
+from raftkv.daemons.shardkv.entry_budget import EntryBudget
 from raftkv.daemons.shardkv.journals import trim_journals
-from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.machines.commands.keys import Retain
 from raftkv.machines.commands.maintenance import WallTime
 from raftkv.machines.group import clearing, journals
@@ -36,7 +37,9 @@ from raftkv.storage.engine import Overlay
 from tests.patching import both, returning, setting
 from tests.sim.ablations import Ablation
 
-UNDO = load("undo")
+WHOLE = load("undo")
+UNDO = replace(WHOLE, undo=replace(WHOLE.undo, bulk_think_s=(0, 0)), workload=replace(WHOLE.workload, redis=0))
+BOUNDED = ("EntriesAreBounded",)
 RETAINED = ("RetentionIsHonoured",)
 TOTAL, EXACT, COMPLETE = ("UndoKeepsTheTotal",), ("UndoIsExact",), ("JournalsAreComplete",)
 
@@ -67,6 +70,20 @@ NEW_RULES = only("new rules", {"transfer": 30, "plans": 1, "remove_rule": 2}, {}
 LATE_DECISIONS = only("late decisions", RULES, {"stall_at_step": 1}, skewed=0)
 OUTAGES = only("outages", {"write": 1}, {"kill_leader": 1, "cut_group_from_controllers": 1}, skewed=0, plan=SHORT)
 CLEARS = only("clears", {"write": 5, "transfer": 5, "delete_many": 1, "plans": 1, "retain": 1}, {}, skewed=0.5)
+BUSY_BULK = replace(UNDO.undo, users=1, keep_s=(1, 1), think_s=(1, 2), bulk_think_s=(0.1, 0.3))
+BULK = replace(only("bulk", {"write": 1}, {}, skewed=0, plan=BUSY_BULK), workload=WHOLE.workload, virtual_seconds=5)
+
+
+def no_budget(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(EntryBudget, "admit", lambda self, commands: len(commands))
+
+
+def batches_not_split(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(kv, "in_halves", lambda store, records: store(records))
+
+
+def values_dropped(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Journals, "keeps_values", property(lambda self: self.kept_bytes < self.entry_bytes_max // 2))
 
 
 def transactions_cut_by_time(patch: pytest.MonkeyPatch) -> None:
@@ -207,11 +224,17 @@ def not_loaded_after_a_migration(patch: pytest.MonkeyPatch) -> None:
 
 def clear_deletes_ranges(patch: pytest.MonkeyPatch) -> None:
     """Every `Clear` is logged, as if it had raced with a `Retain`, and it deletes even one key as a range."""
-    patch.setattr(WriteRequests, "_clears_retained", lambda self, clear: False)
+    patch.setattr(EntryBudget, "_refusal", lambda self, command: None)
     patch.setattr(clearing, "FEW_KEYS_MAX", 0)
 
 
 UNDO_ABLATIONS = {
+    "journal drops old values": Ablation(values_dropped, BULK, COMPLETE),
+    "entry has no budget": Ablation(no_budget, BULK, BOUNDED),
+    "budget ignores writes in flight": Ablation(returning(entry_budget._Growth, "add", None), BULK, BOUNDED),
+    "budget ignores slices": Ablation(returning(EntryBudget, "_range_bytes", 0), BULK, BOUNDED),
+    "budget admits any lone command": Ablation(returning(EntryBudget, "_refusal", None), BULK, BOUNDED),
+    "bulk writer doesn't split its batch": Ablation(batches_not_split, BULK, ("BulkWritersSplit",)),
     "undo ignores a transaction's other changes": Ablation(transactions_cut_by_time, SKEW, TOTAL),
     "undo ignores a key's later changes": Ablation(earlier_changes_of_the_key_ignored, SKEW, TOTAL),
     "undo doesn't look back": Ablation(returning(Cut, "add_earlier", None), SKEW, TOTAL),

@@ -147,6 +147,13 @@ def fill_disks(stage: Stage) -> Script:
         async def act(_: Controllers) -> None:
             known = cluster.present_controllers()
             async with RaftKV(known, timeout_s=5.0, rng=stage.rng, cluster_key=cluster.key) as kv:
+                if name == "retain":
+                    await kv.put("session", "")
+                    await kv.retain("session", 60)
+                    return
+                if name == "expire":
+                    await kv.expire("session", 600)
+                    return
                 if name != "transaction":
                     await (kv.put("filler", "") if name == "put" else kv.delete("filler"))
                     return
@@ -160,6 +167,8 @@ def fill_disks(stage: Stage) -> Script:
 
     if (first := stage.pick([child.machine for child in stage.replicas if child.group.role == SHARDKV])) is None:
         return
+    if stage.is_directed:
+        yield from stage.expect(attempt("retain"), 8.0, "FullMinorityStopsNothing: a put has failed")
     cluster.say(f"the disk of {first} is nearly full, and soon all are")
     first.volume.free_bytes = 100 << 20
     yield 12.0
@@ -171,6 +180,10 @@ def fill_disks(stage: Stage) -> Script:
     yield from stage.expect(attempt("delete"), 8.0, "ReserveIsForDeletions: a delete has failed")
     yield 1.0
     yield from stage.expect(lambda: not has_put(), 0.0, "ReserveIsForDeletions: a put has used it")
+    if stage.is_directed:
+        has_renewed = attempt("expire")
+        yield 2.0
+        yield from stage.expect(lambda: not has_renewed(), 0.0, "ReserveIsForDeletions: a journal may use it")
     yield from stage.expect(attempt("transaction"), 8.0, "RefusalIsDefinite: a transaction's outcome is unknown")
     groups = [each for each in stage.replicas if each.group.role == SHARDKV]
     leaders = [each for each in groups if each.replica is not None and each.replica.is_leader]

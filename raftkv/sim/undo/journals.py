@@ -1,7 +1,8 @@
 """The applied changes, as the watch oracle derives them from value rows, and the invariants of journals.
 
 JournalsAreComplete   Every record on every replica describes an applied change, and every change above a rule's floor
-                      has exactly one record. Only `Retain` removes a rule.
+                      has exactly one record, with its old value. Only `Retain` removes a rule.
+EntriesAreBounded     The old values of a log entry are within the budget, unless it has only one decision.
 RetentionIsHonoured   Trimming moves the floor past a change only after its retention time, by the controllers' time.
 """
 
@@ -12,10 +13,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.undo.changes import KINDS, REPLACED
+from raftkv.client.watch.events import Change
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Clear, Retain, ShardWrite
+from raftkv.machines.commands.keys import SET_TTL, Clear, Retain, ShardWrite, WriteRun
 from raftkv.machines.commands.maintenance import Trim
-from raftkv.machines.commands.transactions import TxnCommit, TxnStep
+from raftkv.machines.commands.transactions import TxnCommit, TxnDecide, TxnStep
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.group.journal_rows import POSITION, header_of, pair_of, txn_of
 from raftkv.machines.group.shards import Shard
@@ -23,7 +25,7 @@ from raftkv.machines.rows import KIND_JOURNAL
 from raftkv.protocol.replies.journals import WAS_STRING
 from raftkv.sim.loop import UNIX_EPOCH_S
 from raftkv.sim.process import DaemonProcess, ObservedKvMachine, rows_under
-from raftkv.sim.watch.oracle import Oracle, Row, Selection
+from raftkv.sim.watch.oracle import Commit, Oracle, Row, Selection
 from raftkv.storage.engine import Overlay
 
 if TYPE_CHECKING:
@@ -41,6 +43,10 @@ class Record(NamedTuple):
     replaced: str
     old_version: int
     old_value: bytes | None
+
+    def __repr__(self) -> str:
+        *fields, value = self
+        return repr((*fields, value and value.rstrip()))  # large values are padded
 
 
 @dataclass
@@ -88,6 +94,9 @@ class JournalOracle:
         self._logged: dict[int, dict[int, tuple[float, int]]] = defaultdict(dict)
         """By group and index: the true Unix time and the cluster time at which a log first had such an entry."""
         self._compared: dict[tuple[ObservedKvMachine, int], tuple[Shard, int]] = {}
+        self._kept_bytes: dict[ObservedKvMachine, int] = {}
+        self._decoded: dict[tuple[int, bytes], Record] = {}
+        """By revision and row. Copying and hashing large values after each command would take most of a run's time."""
 
     @property
     def now_s(self) -> float:
@@ -105,6 +114,11 @@ class JournalOracle:
     def after_command(self, machine: ObservedKvMachine, view: Overlay, command: Command) -> None:
         if (machine.index, machine.steps) > self._rows.groups[machine.gid].applied:
             self._follow(machine, view, command)
+        journals, kept_before = machine.shards.journals, self._kept_bytes.get(machine, 0) if machine.steps > 1 else 0
+        self._kept_bytes[machine] = journals.kept_bytes
+        is_lone_decision = isinstance(command, TxnDecide) and not kept_before
+        if journals.kept_bytes > max(journals.entry_bytes_max, kept_before) and not is_lone_decision:
+            self._cluster.violate(f"EntriesAreBounded: entry {machine.index} keeps {journals.kept_bytes} bytes")
         named = command.shard if isinstance(command, (ShardWrite, Trim)) else None
         for number, shard in machine.shards.serving.items():
             if number == named or self._compared.get((machine, number)) != (shard, shard.revision):
@@ -128,10 +142,10 @@ class JournalOracle:
             if (has_changed or is_part or write.txid in shard.locks.prepared) and number not in write.voters:
                 write.voters.add(number)
                 write.began_s, write.ended_s = min(write.began_s, logged_s), self.now_s
-            for key, change in commits[number][-1].changes.items() if has_changed else ():
-                previous = next(reversed(self.of_key[key]), None)
+            for change in _in_order(command, commits[number][-1]) if has_changed else ():
+                key, previous = change.key, next(reversed(self.of_key[change.key]), None)
                 kind = "collection" if change.value is None and change.kind == "put" else change.kind
-                record = _record(kind, key, shard.revision, previous, machine.shards.clock_ms(shard))
+                record = _record(kind, key, change.revision, previous, machine.shards.clock_ms(shard))
                 applied = Applied(record, commits[number][-1].pairs.get(key), previous, write, logged_ms)
                 self.of_key[key].append(applied)
                 if write.txid or not record.kind == record.replaced == "collection":  # such a change has no record
@@ -172,11 +186,12 @@ class JournalOracle:
             found = []
             for row_key in [row_key for row_key in rows if rule.base + rule.cursor <= row_key < rule.end]:
                 header = header_of(row := rows.pop(row_key))
-                (revision, _), (key, value) = POSITION.unpack_from(row_key, len(rule.base)), pair_of(row, header)
-                old_value = value if header.was == WAS_STRING else None
-                found.append(
-                    Record(KINDS[header.event], key, revision, REPLACED[header.was], header.version, old_value)
-                )
+                revision, _ = POSITION.unpack_from(row_key, len(rule.base))
+                if (revision, row) not in self._decoded:
+                    key, value = pair_of(row, header)
+                    old = REPLACED[header.was], header.version, value if header.was == WAS_STRING else None
+                    self._decoded[revision, row] = Record(KINDS[header.event], key, revision, *old)
+                found.append(self._decoded[revision, row])
                 if revision == shard.revision and not txn_of(row, header).voted_us:
                     self._cluster.probes.hit("vote before a rule's confirmation")
             for txid in shard.locks.prepared:
@@ -191,6 +206,18 @@ class JournalOracle:
             self._cluster.probes.hit("journal records compared", len(found))
         if rows:
             self._cluster.violate(f"JournalsAreComplete: row {min(rows)!r} belongs to no journal and no vote")
+
+
+def _in_order(command: Command, commit: Commit) -> list[Change]:
+    """Return a command's changes in one shard. Each step of a run has its own revision, and must have its own key."""
+    if not isinstance(command, WriteRun):
+        return list(commit.changes.values())
+    steps = [step for step in command.steps if step.key in commit.changes]
+    return [
+        change._replace(revision=revision, kind="ttl" if step.action == SET_TTL else change.kind)
+        for revision, step in enumerate(steps, commit.revision - len(steps) + 1)
+        for change in [commit.changes[step.key]]
+    ]
 
 
 def _record(kind: str, key: bytes, revision: int, previous: Applied | None, clock_ms: int) -> Record:

@@ -24,6 +24,7 @@ from raftkv.protocol.errors import NotRetained, SnapshotLost, UndoConflict, Undo
 from raftkv.protocol.limits import RETENTION_MS_MIN
 from raftkv.sim.scenario import draw
 from raftkv.sim.undo.audits import BANK, EXPIRING, OTHERS, OUTSIDE, ROOT, Auditor
+from raftkv.sim.undo.bulk import ENTRY_BYTES_MAX, LARGE, BulkUser
 from raftkv.sim.undo.journals import JournalOracle
 from raftkv.sim.workloads.actions import repeat
 
@@ -46,6 +47,9 @@ class UndoWorkload:
         error_s = rng.choice(SKEWS_S)
         for process in cluster.daemons if world.has_wall_skew else ():
             process.clock.wall_error_s = rng.uniform(-error_s, error_s)
+        if any(cluster.scenario.undo.bulk_think_s):
+            world.journal_entry_bytes_max = ENTRY_BYTES_MAX
+            cluster.workload.more_users.append(self._run_bulk_user)
         world.after_command += [self.oracle.after_command, self._probe]
         cluster.workload.more_users.append(self._run_users)
 
@@ -66,6 +70,22 @@ class UndoWorkload:
             others = plan.also_retained.encode().split()[number :: cluster.scenario.workload.clients]
             users[0].unretained = [*others, BANK, OTHERS]
             await asyncio.gather(*(repeat(cluster, user.act, user.rng, plan.think_s) for user in users))
+
+    async def _run_bulk_user(self, number: int, kv: RaftKV) -> None:
+        cluster, plan = self._cluster, self._cluster.scenario.undo
+        rng = cluster.world.rng(f"bulk/{cluster.workload.processes[number].incarnation}")
+        user, has_rule = BulkUser(cluster, kv, rng), False
+
+        async def act() -> None:
+            nonlocal has_rule
+            if not has_rule:
+                await kv.put(OUTSIDE_KEYS[0], b"")  # see `_User.act`
+                await kv.retain(LARGE, draw(rng, plan.keep_s))
+                has_rule = True
+            await user.act(self.oracle.now_s)
+
+        if number == 0:
+            await repeat(cluster, act, rng, plan.bulk_think_s)
 
     def check_final_data(self) -> None:
         for write in self.oracle.transactions.values():

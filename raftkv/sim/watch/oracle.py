@@ -161,6 +161,7 @@ class Oracle:
         keys = sorted(key for key in before.keys() | pairs.keys() if before.get(key) != pairs.get(key))
         if keys and revision <= self._revisions[number]:
             self._mismatch(f"{keys[0]!r} changed at revision {revision}, after {self._revisions[number]}")
+        pairs |= {key: before[key] for key in pairs.keys() - keys}  # so that commits share large values
         self._pairs[number], self._revisions[number] = pairs, revision
         clock_ms = machine.shards.clock_ms(shard)
         changes = {key: _change(command, key, before.get(key), pairs.get(key), shard, clock_ms) for key in keys}

@@ -508,6 +508,9 @@ ABLATIONS = {
     "no disk reserve": Ablation(
         demand_as(lambda demand: replace(demand, adds_strings=False)), FULL_DISKS, "ReserveIsForDeletions"
     ),
+    "journals may use the reserve": Ablation(
+        returning(Demands, "add_copies", None), FULL_DISKS, "ReserveIsForDeletions"
+    ),
     "deletions can't use the reserve": Ablation(
         returning(Demands, "of", Demand(adds_strings=True)), FULL_DISKS, "ReserveIsForDeletions"
     ),
@@ -554,7 +557,7 @@ ABLATIONS = {
     ),
     "allowance has no floor": Ablation(setting(disk_reserve, "FLOOR_BYTES", 0), LOW_DISKS, "ReserveHasAFloor"),
     "reserve refuses an applied pop": Ablation(
-        returning(Demands, "is_repeated", False), LOW_DISKS, "RetryGetsItsReply"
+        returning(KvMachine, "is_repeated", False), LOW_DISKS, "RetryGetsItsReply"
     ),
     "one full disk stops its group": Ablation(fullest_disk_stops_writes, FULL_DISKS, "FullMinorityStopsNothing"),
     "taken Redis port is ignored": Ablation(
