@@ -110,6 +110,8 @@ def findings(path: Path) -> Iterator[str]:
                 yield f"{name}:{node.lineno}: nobody keeps the task of this {call}"
         if isinstance(node, ast.Call) and called(node) == "print" and layer != "cli":
             yield f"{name}:{node.lineno}: print outside cli/"
+        if isinstance(node, ast.Call) and called(node) in ("SSLContext", "create_default_context"):
+            yield f"{name}:{node.lineno}: only protocol/security/tls_policy.py creates TLS contexts"
         if isinstance(node, ast.Call) and called(node) in THREAD_MAKERS and name not in THREADS_ALLOWED:
             yield f"{name}:{node.lineno}: threads are for {', '.join(sorted(THREADS_ALLOWED))}"
 

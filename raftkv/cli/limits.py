@@ -431,12 +431,20 @@ _HTTP = (
     Limit("http.limits.HEADERS_MAX", "headers per request", "the URL and headers are limited to"),
     Limit("http.limits.TXN_BODY_BYTES_MAX", "size of a JSON body", "the body is larger than"),
     Limit(
+        "http.limits.BODY_STRINGS_MAX", "names and strings in a JSON body", "the number of names and strings in"
+    ),
+    Limit(
         "http.limits.TXN_READ_BYTES_MAX",
         "data that a transaction reads; each read also counts 128 bytes",
         "the data that the transaction reads",
     ),
     Limit("http.limits.PAGE_ITEMS_MAX", "`limit` of a page", "invalid parameter"),
     Limit("http.limits.PAGE_BYTES_MAX", "keys and values of a page", f"{NO_ERROR}the page ends after this item"),
+    Limit(
+        "http.limits.EVENT_BYTES_MAX",
+        "changes in one event of a watch, unless they are one transaction's changes in one shard",
+        f"{NO_ERROR}further events follow",
+    ),
     Limit("http.limits.CONNECTIONS_MAX", "connections", "the gateway has reached its limit of"),
     Limit(
         "http.limits.PIPELINED_MAX",
@@ -459,8 +467,8 @@ _HTTP = (
     ),
     Limit(
         "http.limits.HELD_BYTES_MAX",
-        "total size of request bodies and unsent replies. A request that holds less than 16 KiB is never refused, and "
-        "the changes that a watch has yet to send count four times",
+        "total size of request bodies, data read from the cluster, and unsent replies. A request that holds less than "
+        "16 KiB is never refused. A JSON body, and the changes that a watch has yet to send, count four times",
         "*busy:* memory for bodies and unsent replies is full",
     ),
     Limit("http.limits.REQUEST_S_MAX", "seconds for a request to arrive", "the request did not arrive within"),
@@ -469,7 +477,11 @@ _HTTP = (
         "seconds in which a client must read about 256 KiB of a waiting reply",
         f"{NO_ERROR}the connection is closed",
     ),
-    Limit("http.limits.IDLE_S_MAX", "seconds for which a connection is idle", f"{NO_ERROR}the connection is closed"),
+    Limit(
+        "http.limits.IDLE_S_DEFAULT",
+        "seconds for which a connection is idle; set by `--idle-timeout`",
+        f"{NO_ERROR}the connection is closed",
+    ),
 )
 SECTIONS = {
     "Data": _DATA,

@@ -86,6 +86,7 @@ from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_
 from raftkv.protocol.part_lists import part_of
 from raftkv.protocol.parts import Part, WireItem
 from raftkv.protocol.requests.reads import TELL_CONTENDED, TYPED, UNCONFIRMED, Get, Gets, ReadRequest
+from raftkv.protocol.runtime.meters import task_meter
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -303,7 +304,9 @@ class Transaction:
             call, shard = self._call("get", some[0]), shard_of(some[0], self._shards)
             flags = self._flags & TELL_CONTENDED | TYPED
             found = await self._read_at(call, Gets(flags, shard, some), _array)
-            return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
+            answer = [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
+            task_meter.get().note_kept(sum([len(value.value) for _, value, _ in answer if value is not None]))
+            return answer
 
         requests = split_by_group(wanted, lambda key: owners[shard_of(key, self._shards)], KEYS_AT_ONCE)
         with self._traced("read_ahead", keys=len(wanted)) if wanted else NO_SPAN:
@@ -748,6 +751,7 @@ class Transaction:
         if self._flags & UNCONFIRMED:
             self._is_confirmed = False
         if key not in self._values:  # else somebody else has read it meanwhile
+            task_meter.get().note_kept(0 if value is None else len(value.value))
             await self._note_version(key, version)
             self._values[key] = value
 

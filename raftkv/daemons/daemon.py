@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.daemons.access.exposure import Guard
 from raftkv.daemons.access.logins import Logins
-from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files, warn_of_expiry
+from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files
 from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
 from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.dispatch import Dispatcher
@@ -48,6 +48,7 @@ from raftkv.protocol.requests.cluster import Forwards, GetHealth, GetStatus, Use
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 from raftkv.protocol.requests.nodes import DialBack, DialPeer, ForwardRedis
+from raftkv.protocol.security.expiry_watch import warn_of_expiry
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR

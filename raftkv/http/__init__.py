@@ -1,6 +1,6 @@
 """The HTTP gateway, `raftkv http`: a stateless process that serves docs/using/http.md through the public SDK.
 
-    server        the listener, its certificate, and the shutdown
+    server        the listener, and the shutdown
     connection    the limits of one connection, added to uvicorn's protocol
     app           the steps of every request: browser checks, the login, the handler, and sending the reply
     logins        who is served, and one SDK client for each caller's credentials

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import traceback
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import aclosing
 from functools import lru_cache, partial
@@ -24,6 +25,9 @@ from raftkv.http.messages import Failure, Health
 from raftkv.http.operations import OPERATIONS, Operation
 from raftkv.http.problems import Problem, problem_of
 from raftkv.protocol.addresses import is_ip_address
+from raftkv.protocol.runtime.meters import task_meter
+from raftkv.protocol.security.expiry_watch import expiry_problem
+from raftkv.protocol.security.https import Https
 
 Serve = Callable[[Request, Send], Awaitable[None]]
 
@@ -42,8 +46,9 @@ register_url_convertor("rest", _Rest())
 class Gateway:
     """Serves all operations. `hosts` are the names that `Host` may have, besides `localhost` and IP addresses."""
 
-    def __init__(self, logins: Logins, hosts: Collection[str]) -> None:
+    def __init__(self, logins: Logins, hosts: Collection[str], tls: Https | None) -> None:
         self._logins = logins
+        self._tls = tls
         self._hosts = {"localhost", *(host.lower().removesuffix(".") for host in hosts)}
         self._quotas = Quotas()
         paths: dict[str, dict[str, Serve]] = {}
@@ -63,6 +68,7 @@ class Gateway:
         async with await self._logins.get(credentials_in(request.fields.get(b"authorization"))) as login:
             await login.check()
             request.kv = login.kv
+            task_meter.set(request)
             query = decode_query(request, operation)
             body = None
             if operation.method != "GET":
@@ -73,8 +79,9 @@ class Gateway:
             if isinstance(reply, Stream):
                 await _send_stream(request, reply, login, send)
             elif not request.connection.reply_at_once(reply):
-                if not operation.is_write:
-                    request.hold(len(reply.body))
+                size = len(reply.body)  # a write holds its reply already, and must not be refused any more
+                request.hold(min(size, request.held_bytes) if operation.is_write else size)
+                del body
                 await _send(reply, send)
 
     def _refuse_browsers(self, fields: dict[bytes, bytes]) -> None:
@@ -94,6 +101,8 @@ class Gateway:
 
     async def _ready(self, request: Request, send: Send) -> None:
         """This accepts any `Host`, as load balancers need, so its error must not name the cluster's addresses."""
+        if self._tls is not None and expiry_problem(self._tls.expiry):
+            raise Problem("unavailable", "the certificate in --https-cert has expired; renew it")
         follower = self._logins.follower
         try:
             await follower.refresh()
@@ -113,23 +122,29 @@ class _Endpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive, self._quotas)
-        connection = request.connection
         try:
-            await self._methods.get(scope["method"], self._refuse)(request, send)
-        except (ClientDisconnect, asyncio.CancelledError):
-            connection.abort()
-        except Exception as error:
-            problem = problem_of(error, is_write=scope["method"] not in ("GET", "HEAD"))
-            if expects := b"expect" in request.fields:  # the client may or may not send the body that it has announced
-                problem.headers["connection"] = "close"
-            reply = Response(problem.encode(), problem.status, problem.headers, problems.MEDIA_TYPE)
-            await _send(reply, send, is_last=False)
-            request.hold(0)
-            if not expects:
-                await connection.discard_body()
-            await _send_body(b"", send, is_last=True)
+            if (reply := await self._serve(request, send)) is not None:
+                request.hold(0)
+                await _send(reply, send, is_last=False)
+                if b"expect" not in request.fields:
+                    await request.connection.discard_body()
+                await _send_body(b"", send, is_last=True)
         finally:
             request.hold(0)
+
+    async def _serve(self, request: Request, send: Send) -> Response | None:
+        """Return the reply to an error. It may take a minute to send, so it must not keep the request's data alive."""
+        try:
+            await self._methods.get(request.method, self._refuse)(request, send)
+        except (ClientDisconnect, asyncio.CancelledError):
+            request.connection.abort()
+        except Exception as error:
+            problem = problem_of(error, is_write=request.method not in ("GET", "HEAD"))
+            traceback.clear_frames(error.__traceback__)  # they are in cycles, which only a full collection frees
+            if b"expect" in request.fields:  # the client may or may not send the body that it has announced
+                problem.headers["connection"] = "close"
+            return Response(problem.encode(), problem.status, problem.headers, problems.MEDIA_TYPE)
+        return None
 
     async def _refuse(self, request: Request, send: Send) -> None:
         if not self._methods:
@@ -151,13 +166,13 @@ def _host_name(header: bytes) -> str | None:
 
 async def _send(reply: Response, send: Send, *, is_last: bool = True) -> None:
     await send({"type": "http.response.start", "status": reply.status_code, "headers": reply.raw_headers})
-    await _send_body(bytes(reply.body), send, is_last=is_last)
+    await _send_body(reply.body, send, is_last=is_last)
 
 
-async def _send_body(body: bytes, send: Send, *, is_last: bool) -> None:
+async def _send_body(body: bytes | memoryview, send: Send, *, is_last: bool) -> None:
     for at in range(0, len(body) or 1, PIECE_BYTES):
         has_more = not is_last or at + PIECE_BYTES < len(body)
-        await send({"type": "http.response.body", "body": body[at : at + PIECE_BYTES], "more_body": has_more})
+        await send({"type": "http.response.body", "body": bytes(body[at : at + PIECE_BYTES]), "more_body": has_more})
         if at + PIECE_BYTES < len(body):
             await asyncio.sleep(0)  # a fast reader never blocks, and a thousand would stall all other requests
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Collection
+import sys
+from collections.abc import Collection, Sized
 from contextlib import suppress
 from typing import Any
 
 import httptools
 from starlette.responses import Response
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
 from raftkv.http import limits
@@ -21,6 +23,20 @@ from raftkv.protocol.transport.descriptors import shortage
 
 UNSENT_BYTES_MAX = 64 * 1024
 """What the kernel queues for a client. With its default of megabytes, a slow reader would look stalled."""
+TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25
+"""A Python that was built with old kernel headers, such as conda-forge's 3.13, lacks this name."""
+
+
+class _Flow(FlowControl):
+    """Reads nothing while requests wait. uvicorn reads on after each reply, so it would queue megabytes of them."""
+
+    def __init__(self, transport: asyncio.Transport, pipeline: Sized) -> None:
+        super().__init__(transport)
+        self._pipeline = pipeline
+
+    def resume_reading(self) -> None:
+        if not self._pipeline:
+            super().resume_reading()
 
 
 class Connection(HttpToolsProtocol):
@@ -41,10 +57,11 @@ class Connection(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        self.flow = _Flow(transport, self.pipeline)
         self.app_state = {"connection": self}
         with suppress(OSError):  # the client has left already
             sock = transport.get_extra_info("socket")
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         transport.set_write_buffer_limits(UNSENT_BYTES_MAX)
         if len(self.connections) > limits.CONNECTIONS_MAX:
             self._refuse(Problem("busy", f"the gateway has reached its limit of {limits.CONNECTIONS_MAX} connections"))
@@ -73,20 +90,20 @@ class Connection(HttpToolsProtocol):
             return
 
     @staticmethod
-    def tick(connections: Collection[Connection]) -> None:
+    def tick(connections: Collection[Connection], idle_s_max: float) -> None:
         """Enforce the time limits; call this once a second. Of too many lagging streams, keep those that advance."""
         for each in list(connections):
-            each._tick()
+            each._tick(idle_s_max)
         lagging = [each for each in connections if each._lagging_s > 1 and each.is_streaming]
         lagging.sort(key=lambda each: (each._stalled_s, -each._lagging_s))
         for each in lagging[limits.LAGGING_STREAMS_MAX :]:
             each.abort()
 
-    def _tick(self) -> None:
+    def _tick(self, idle_s_max: float) -> None:
         self._waited_s += 1
         self._lagging_s = self._lagging_s + 1 if self.flow.write_paused else 0
         self._stalled_s += self.flow.write_paused
-        if self._stalled_s > limits.STALL_S_MAX or (self._running is None and self._waited_s > limits.IDLE_S_MAX):
+        if self._stalled_s > limits.STALL_S_MAX or (self._running is None and self._waited_s > idle_s_max):
             self.abort()
         elif self._is_receiving and self._is_parsing and not self.pipeline and self._waited_s > limits.REQUEST_S_MAX:
             self._refuse(Problem("too_slow", f"the request did not arrive within {limits.REQUEST_S_MAX} s"))
@@ -160,9 +177,9 @@ class Connection(HttpToolsProtocol):
     def on_response_complete(self) -> None:
         self._running, self._cancellable, self.is_streaming, self._waited_s = None, None, False, 0
         if not self.transport.is_closing():
-            self.flow.resume_reading()
             if self.pipeline:
                 self._start_asgi_task(*self.pipeline.pop())
+            self.flow.resume_reading()
 
     def resume_writing(self) -> None:
         self._stalled_s = 0

@@ -12,12 +12,12 @@ import msgspec
 from starlette.requests import ClientDisconnect
 
 import raftkv
-from raftkv.http.exchange import Request
-from raftkv.http.limits import TXN_BODY_BYTES_MAX
+from raftkv.http.exchange import COPIES, Request
+from raftkv.http.limits import BODY_STRINGS_MAX, TXN_BODY_BYTES_MAX
 from raftkv.http.messages import Input, Key, KeyQuery, Limit, Step
 from raftkv.http.operations import Operation
 from raftkv.http.problems import Problem
-from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.limits import TXN_KEYS_MAX, VALUE_BYTES_MAX
 
 _STRAY_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _INTEGER = re.compile(rb"-?\d{1,30}")
@@ -79,15 +79,28 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
         raise raftkv.TooLarge("the body", most)
     if operation.body is None or not issubclass(operation.body, Input):
         return bytes(body)
+    request.hold(COPIES * size)
+    _check_strings(body)
     try:
-        decoded = msgspec.json.decode(body.removeprefix(codecs.BOM_UTF8), type=operation.body)
-        json.loads(body, object_pairs_hook=_refuse_repeated_members)
+        text = memoryview(body)[len(codecs.BOM_UTF8) * body.startswith(codecs.BOM_UTF8) :]
+        decoded = msgspec.json.decode(text, type=operation.body)
+        json.loads(str(text, "latin-1"), object_pairs_hook=_refuse_repeated_members)  # UTF-8 may take 4 bytes per byte
         return decoded
     except RecursionError:
         raise _bad("invalid body: the JSON is nested too deeply") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         is_not_utf8 = isinstance(error, UnicodeDecodeError) or b"\0" in body[:4]
         raise _bad(f"invalid body: {'the JSON must be encoded as UTF-8' if is_not_utf8 else error}") from None
+
+
+def _check_strings(body: bytearray) -> None:
+    """msgspec checks a list's length only after decoding it. Each valid element has a string, so this bounds them."""
+    quotes = body.count(b'"')
+    if quotes > 2 * BODY_STRINGS_MAX and b"\\" in body:
+        quotes -= body.replace(b"\\\\", b"").count(b'\\"')
+    if quotes > 2 * BODY_STRINGS_MAX:
+        advice = f"a transaction can have {TXN_KEYS_MAX} conditions, and as many operations"
+        raise raftkv.TooLarge("the number of names and strings in the body", BODY_STRINGS_MAX, advice=advice)
 
 
 def _refuse_repeated_members(members: list[tuple[str, object]]) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from itertools import groupby
+from operator import attrgetter
+from typing import NamedTuple, TypeVar, cast
 
 import msgspec
 import starlette.requests
@@ -18,14 +20,17 @@ from raftkv.http.connection import Connection
 from raftkv.http.messages import Item, KeyChange, to_data
 from raftkv.http.problems import Problem
 from raftkv.protocol.durations import parse_lifetime
+from raftkv.protocol.runtime.meters import Meter
 
+T = TypeVar("T")
 Chunk = tuple[bytes, ...]
 """Parts of a stream that nothing may come between. Their producer counts them against the quota of memory."""
 
 ITEM_BYTES = 128
 """What an item of a reply counts besides its key and value."""
-BATCH_COPIES = 4
-"""How often a watch's unsent changes count. The SDK holds their source too, and has prefetched more."""
+COPIES = 4
+"""How often a JSON body and a watch's unsent changes count. They also exist decoded, and in the SDK's buffers."""
+_ENCODER = msgspec.json.Encoder()
 
 
 class Quota:
@@ -49,9 +54,16 @@ class Quota:
             self.left += 1
 
 
+class Piece(NamedTuple):
+    """The changes of one event: the index of the last one in its batch, and their JSON without the brackets."""
+
+    last: int
+    json: bytes
+
+
 @dataclass(slots=True)
 class _Batch:
-    json: bytes
+    pieces: list[Piece]
     held_bytes: int
     senders: int = 0
 
@@ -64,20 +76,21 @@ class Batches:
 
     def __init__(self, memory: Quota) -> None:
         self._memory = memory
-        self._sending: dict[tuple[int, int], _Batch] = {}
+        self._sending: dict[tuple[int, int, bool], _Batch] = {}
 
     @contextmanager
-    def json_of(self, changes: list[raftkv.Change]) -> Iterator[bytes]:
+    def pieces_of(self, changes: list[raftkv.Change], *, is_listing: bool) -> Iterator[list[Piece]]:
         """Raise Busy. The caller keeps `changes` alive, so no other object gets the identity that is the key."""
-        key = id(changes[0]), len(changes)
+        key = id(changes[0]), len(changes), is_listing
         if (batch := self._sending.get(key)) is None:
-            json = msgspec.json.encode([_change(each) for each in changes])
-            batch = _Batch(json, BATCH_COPIES * max(0, len(json) - limits.HELD_BYTES_FREE))
+            pieces = list(_split(changes, is_listing))
+            size = sum([len(each.json) for each in pieces])
+            batch = _Batch(pieces, COPIES * max(0, size - limits.HELD_BYTES_FREE))
             self._memory.take(batch.held_bytes)
             self._sending[key] = batch
         batch.senders += 1
         try:
-            yield batch.json
+            yield batch.pieces
         finally:
             batch.senders -= 1
             if not batch.senders:
@@ -92,8 +105,11 @@ class Quotas:
         self.batches = Batches(self.memory)
 
 
-class Request(starlette.requests.Request):
-    """`fields` has the headers by their lower-case names, with repeated ones joined by commas."""
+class Request(starlette.requests.Request, Meter):
+    """`fields` has the headers by their lower-case names, with repeated ones joined by commas.
+
+    As the meter of its task, a request also holds what the SDK reads for it.
+    """
 
     kv: raftkv.RaftKV
 
@@ -101,16 +117,41 @@ class Request(starlette.requests.Request):
         super().__init__(scope, receive)
         self.connection: Connection = scope["state"]["connection"]
         self.quotas = quotas
-        self.held_bytes = 0
+        self.held_bytes = self._kept_bytes = 0
+        self._pages: dict[int, int] = {}
         self.fields: dict[bytes, bytes] = {}
         for name, value in scope["headers"]:
             self.fields[name] = self.fields[name] + b"," + value if name in self.fields else value
 
     def hold(self, total_bytes: int) -> None:
         """Record how much memory the request uses from now on. Raise Busy if the gateway doesn't have that much."""
-        total_bytes = max(0, total_bytes - limits.HELD_BYTES_FREE)
-        self.quotas.memory.take(total_bytes - self.held_bytes)
+        self.hold_more(total_bytes - self.held_bytes)
+        self._kept_bytes = 0
+        self._pages.clear()
+
+    def hold_more(self, size_bytes: int) -> None:
+        total_bytes, free = self.held_bytes + size_bytes, limits.HELD_BYTES_FREE
+        self.quotas.memory.take(max(total_bytes, free) - max(self.held_bytes, free))
         self.held_bytes = total_bytes
+
+    def note_page(self, source: int, size_bytes: int) -> None:
+        self.hold_more(size_bytes - self._pages.get(source, 0))
+        self._pages[source] = size_bytes
+
+    def note_kept(self, size_bytes: int) -> None:
+        self._kept_bytes += size_bytes
+        check_read_bytes(self._kept_bytes)
+        self.hold_more(size_bytes)
+
+    def reply(self, message: object) -> Response:
+        """Like `json_reply`, but encode and hold the `deferred` items one by one. JSON may take six bytes per byte."""
+
+        def encode(item: Callable[[], object]) -> msgspec.Raw:
+            json = _ENCODER.encode(item())
+            self.hold_more(len(json))
+            return msgspec.Raw(json)
+
+        return json_reply(message, encoder=msgspec.json.Encoder(enc_hook=encode))
 
 
 class Stream(NamedTuple):
@@ -126,8 +167,24 @@ class Stream(NamedTuple):
     has_end: bool
 
 
-def json_reply(message: object, headers: Mapping[str, str] | None = None) -> Response:
-    return Response(msgspec.json.encode(message) + b"\n", 200, headers, "application/json")
+def check_read_bytes(read_bytes: int) -> None:
+    if read_bytes > limits.TXN_READ_BYTES_MAX:
+        advice = "read fewer keys, or use /v1/snapshot"
+        raise raftkv.TooLarge("the data that the transaction reads", limits.TXN_READ_BYTES_MAX, advice=advice)
+
+
+def deferred(item: Callable[[], T]) -> T:
+    """Return a placeholder for `Request.reply`, so that a request that is refused midway has encoded nothing."""
+    return cast(T, item)
+
+
+def json_reply(
+    message: object, headers: Mapping[str, str] | None = None, encoder: msgspec.json.Encoder = _ENCODER
+) -> Response:
+    body = bytearray()
+    encoder.encode_into(message, body)
+    body += b"\n"  # in place, because a reply may have 100 MB
+    return Response(memoryview(body), 200, headers, "application/json")
 
 
 def item_of(key: bytes, found: raftkv.Value, *, keys_only: bool = False) -> Item:
@@ -143,6 +200,20 @@ def ttl_s_of(ttl: float | str | msgspec.UnsetType | None, keep_ttl: bool = False
         return parse_lifetime(str(ttl))
     except ValueError as error:
         raise Problem("bad_request", str(error)) from None
+
+
+def _split(changes: list[raftkv.Change], is_listing: bool) -> Iterator[Piece]:
+    """Divide a batch into events of up to EVENT_BYTES_MAX. What a transaction has changed in a shard stays together."""
+    piece, count = bytearray(), 0
+    for _, group in groupby(changes, id if is_listing else attrgetter("shard", "revision")):
+        encoded = [_ENCODER.encode(_change(each)) for each in group]
+        json = b",".join(encoded)
+        if piece and len(piece) + len(json) >= limits.EVENT_BYTES_MAX:
+            yield Piece(count - 1, bytes(piece))
+            piece.clear()
+        piece += b"," + json if piece else json
+        count += len(encoded)
+    yield Piece(count - 1, bytes(piece))
 
 
 def _change(change: raftkv.Change) -> KeyChange:

@@ -1,4 +1,8 @@
-"""The handlers for one key, with the preconditions of RFC 9110, section 13. A key's entity tag is its version."""
+"""The handlers for one key, with the preconditions of RFC 9110, section 13. A key's entity tag is its version.
+
+A proxy that compresses a reply turns the tag "5" into W/"5" or "5-gzip", and nginx does so despite `no-transform`. Such
+a tag still names exactly one version, so it matches in If-Match too, where the RFC demands a strong comparison.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,9 @@ from raftkv.http.problems import Problem
 T = TypeVar("T")
 
 ATTEMPTS_MAX = 100
-_TAG = re.compile(rb'[ \t,]*(?:(W/)?"([^"]*)"|(\d+))[ \t]*(?:,[ \t,]*|\Z)')
+_TAG = re.compile(rb'[ \t,]*(?:(?:W/)?"([^"]*)"|(\d+))[ \t]*(?:,[ \t,]*|\Z)')
 """Quotes are optional around a number, because shells remove them."""
-_VERSION = re.compile(rb"[1-9]\d{0,17}")
+_VERSION = re.compile(rb"([1-9]\d{0,17})(?:-(?:gzip|deflate|br|zstd))?")
 
 
 class Tags(NamedTuple):
@@ -39,7 +43,7 @@ async def get(request: Request, query: KeyQuery) -> Response:
         raise _not_found()
     if required is not None and not required.match(found.version):
         raise _failed(found.version)
-    headers = {"etag": f'"{found.version}"'}
+    headers = _version_headers(found.version)
     if found.ttl_s is not None:
         headers["raftkv-ttl"] = f"{found.ttl_s:.3f}"
     if excluded is not None and excluded.match(found.version):
@@ -108,9 +112,8 @@ def _tags(request: Request, name: bytes) -> Tags | None:
         return Tags(frozenset(), is_any=True)
     versions, at = set(), 0
     while (tag := _TAG.match(text, at)) is not None:
-        is_weak, quoted, bare = tag.groups()
-        if _VERSION.fullmatch(quoted or bare or b"") and not (is_weak and name == b"if-match"):
-            versions.add(int(quoted or bare))
+        if version := _VERSION.fullmatch(tag[1] or tag[2] or b""):
+            versions.add(int(version[1]))
         elif name == b"if-none-match" and request.method not in ("GET", "HEAD"):
             break  # ignoring the tag, which is often a * in quotes, would make the write unconditional
         at = tag.end()
@@ -120,7 +123,12 @@ def _tags(request: Request, name: bytes) -> Tags | None:
 
 
 def _written(version: int) -> Response:
-    return json_reply(Written(version), {"etag": f'"{version}"'})
+    return json_reply(Written(version), _version_headers(version))
+
+
+def _version_headers(version: int) -> dict[str, str]:
+    """Some proxies drop an ETag."""
+    return {"etag": f'"{version}"', "raftkv-version": str(version)}
 
 
 def _failed(version: int) -> Problem:

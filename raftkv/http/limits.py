@@ -5,9 +5,13 @@ HEAD_BYTES_MAX = 64 * 1024
 HEADERS_MAX = 200
 TXN_BODY_BYTES_MAX = 16 * 1024 * 1024
 """The largest transaction takes 11 MiB in base64."""
+BODY_STRINGS_MAX = 250_000
+"""The names and strings in a JSON body. The largest transaction has 220,002."""
 TXN_READ_BYTES_MAX = 16 * 1024 * 1024
 PAGE_ITEMS_MAX = 10_000
 PAGE_BYTES_MAX = 4 * 1024 * 1024
+EVENT_BYTES_MAX = 32 * 1024
+"""The changes in one event of a watch. It is one line, and Go's `bufio.Scanner` stops at 64 KiB."""
 EVENT_ID_BYTES_MAX = 4 * 1024
 """A client sends the ID back in a header, and many proxies accept only 8 KiB of headers."""
 
@@ -20,9 +24,9 @@ SNAPSHOTS_MAX = 16
 LOGINS_MAX = 256
 HELD_BYTES_MAX = 256 * 1024 * 1024
 HELD_BYTES_FREE = 16 * 1024
-"""The bodies and unsent replies of all requests. A request that holds less than the second figure is never refused."""
+"""The bodies, reads and unsent replies of all requests. One that holds less than the second figure is never refused."""
 
 REQUEST_S_MAX = 60
 STALL_S_MAX = 30
-IDLE_S_MAX = 75
-"""Longer than the usual 60 s of load balancers, so that they don't send a request on a connection that is closing."""
+IDLE_S_DEFAULT = 620
+"""Above the 600 s of Google's load balancers. Otherwise one may send a request on a connection that is closing."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import raftkv
 from raftkv.http.cluster import Cluster, Follower
 from raftkv.http.limits import LOGINS_MAX
-from raftkv.http.problems import NO_LOGIN, Problem
+from raftkv.http.problems import NO_LOGIN, OF_PROXY, Problem
 
 
 class Credentials(NamedTuple):
@@ -102,10 +102,12 @@ def credentials_in(authorization: bytes | None) -> Credentials:
     if authorization is None:
         return ANONYMOUS
     scheme, _, encoded = authorization.partition(b" ")
+    if scheme.lower() != b"basic":  # it isn't quoted, because it may be a bare token
+        raise Problem("not_authenticated", f"the gateway accepts only Basic authentication (curl --user); {OF_PROXY}")
     try:
         user, _, secret = base64.b64decode(encoded.strip(), validate=True).decode().partition(":")
     except ValueError:
         raise raftkv.NotAuthenticated(NO_LOGIN) from None
-    if scheme.lower() != b"basic" or not secret.strip():
+    if not secret.strip():
         raise raftkv.NotAuthenticated(NO_LOGIN)
     return Credentials(user or "default", secret.strip())

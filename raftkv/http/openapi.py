@@ -79,7 +79,10 @@ def _successes(operation: Operation) -> Json:
     media = {"schema": schemas[0]} if len(schemas) == 1 else {"x-item-schema": {"anyOf": schemas}}
     success: Json = {"description": "OK", "content": {operation.media_type: media}}
     if operation.is_conditional:
-        success["headers"] = {"ETag": {"description": "The version, in quotes.", "required": True, "schema": _TEXT}}
+        success["headers"] = {
+            "ETag": {"description": "The version, in quotes.", "required": True, "schema": _TEXT},
+            "RaftKV-Version": {"description": "The version.", "required": True, "schema": {"type": "integer"}},
+        }
     if operation.media_type != BYTES:
         return {"200": success}
     success["headers"]["RaftKV-TTL"] = {"description": "Seconds until the key expires.", "schema": {"type": "number"}}

@@ -36,7 +36,11 @@ STATUSES = {
 }
 """By `code`, which programs rely on."""
 DETAIL_CHARS_MAX = 2_000
-NO_LOGIN = "the user name or secret is missing, wrong or revoked; send them with Basic authentication (curl --user)"
+OF_PROXY = "a proxy that has its own login must remove the header Authorization, or replace it"
+NO_LOGIN = (
+    "the user name or secret is missing, wrong or revoked; send them with Basic authentication (curl --user); "
+    f"{OF_PROXY}"
+)
 
 _CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], str], ...] = (
     (raftkv.Denied, "denied"),

@@ -6,15 +6,16 @@ import base64
 import zlib
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from functools import partial
 
 import msgspec
 from starlette.responses import Response
 
 import raftkv
 from raftkv.http import messages
-from raftkv.http.exchange import ITEM_BYTES, Chunk, Request, Stream, item_of, json_reply
+from raftkv.http.exchange import ITEM_BYTES, Chunk, Request, Stream, deferred, item_of, json_reply
 from raftkv.http.limits import PAGE_BYTES_MAX
-from raftkv.http.messages import NamesQuery, PageQuery, RangeQuery, ScanQuery, to_bytes, to_data
+from raftkv.http.messages import NamesQuery, PageQuery, RangeQuery, ScanQuery, to_data
 from raftkv.http.problems import Problem
 
 LINES = "application/x-ndjson"
@@ -38,13 +39,14 @@ async def page(request: Request, query: PageQuery) -> Response:
     async with aclosing(_scan(request.kv, query, skipped, after, query.limit + 1)) as pairs:
         async for key, found in pairs:
             if len(reply.items) == query.limit or size >= PAGE_BYTES_MAX:
-                reply.next = _cursor(to_bytes(reply.items[-1].key), selection)
-                return json_reply(reply)
-            request.hold(size := size + ITEM_BYTES + len(key) + len(found.value))
-            reply.items.append(item_of(key, found, keys_only=query.keys_only))
+                reply.next = _cursor(after or b"", selection)
+                return request.reply(reply)
+            request.hold_more(item_bytes := ITEM_BYTES + len(key) + len(found.value))
+            after, size = key, size + item_bytes
+            reply.items.append(deferred(partial(item_of, key, found, keys_only=query.keys_only)))
             reply.skipped = skipped.count  # the next page counts those after its last item
     reply.skipped = skipped.count
-    return json_reply(reply)
+    return request.reply(reply)
 
 
 async def ls(request: Request, query: NamesQuery) -> Response:
@@ -55,11 +57,12 @@ async def ls(request: Request, query: NamesQuery) -> Response:
     async with aclosing(request.kv.ls(prefix, delimiter=delimiter, after=after, limit=query.limit + 1)) as names:
         async for name in names:
             if len(reply.items) == query.limit or size >= PAGE_BYTES_MAX:
-                reply.next = _cursor(to_bytes(reply.items[-1].name), selection)
+                reply.next = _cursor(after or b"", selection)
                 break
-            request.hold(size := size + ITEM_BYTES + len(name))
-            reply.items.append(messages.Name(to_data(name), name.endswith(delimiter or (b"/", b":"), len(prefix))))
-    return json_reply(reply)
+            request.hold_more(item_bytes := ITEM_BYTES + len(name))
+            after, size = name, size + item_bytes
+            reply.items.append(deferred(partial(_name, name, name.endswith(delimiter or (b"/", b":"), len(prefix)))))
+    return request.reply(reply)
 
 
 async def count(request: Request, query: RangeQuery) -> Response:
@@ -78,12 +81,17 @@ async def snapshot(request: Request, query: ScanQuery) -> Stream:
                     items += 1
                     chunk += _line(msgspec.json.encode(item_of(key, found, keys_only=query.keys_only)))
                     if len(chunk) >= CHUNK_BYTES:
-                        request.hold(len(chunk))
-                        yield (bytes(chunk),)
-                        chunk.clear()
+                        full, chunk = bytes(chunk), bytearray()
+                        request.hold_more(len(full))
+                        yield (full,)
+                        request.hold_more(-len(full))
         yield bytes(chunk), _line(msgspec.json.encode(messages.Total(items, skipped.count)))
 
     return Stream(LINES, chunks(), _line, has_end=True)
+
+
+def _name(name: bytes, is_prefix: bool) -> messages.Name:
+    return messages.Name(to_data(name), is_prefix)
 
 
 def _line(json: bytes) -> bytes:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import ssl
 from collections.abc import Collection
 from contextlib import suppress
 from email.utils import formatdate
-from typing import NamedTuple, cast
+from typing import cast
 
 from uvicorn import Config
 from uvicorn.server import ServerState
@@ -21,14 +20,13 @@ from raftkv.http.logins import Logins
 from raftkv.http.problems import log
 from raftkv.protocol.addresses import format_address, is_any_host, is_loopback, listening_hosts, split_address
 from raftkv.protocol.limits import CLOSE_TIMEOUT_S
-from raftkv.protocol.security.pem_files import PemFile, read_pem
-from raftkv.protocol.security.reloading import Reloader
-from raftkv.protocol.security.tls_policy import load_certificate
+from raftkv.protocol.security.expiry_watch import warn_of_expiry
+from raftkv.protocol.security.https import Https
 from raftkv.protocol.transport import descriptors
 from raftkv.protocol.transport.lookup import look_up
 
 HEADERS = [
-    (b"cache-control", b"no-store"),  # a cache would serve stale reads
+    (b"cache-control", b"no-store, no-transform"),  # a cache would serve stale reads, and compression delays events
     (b"x-content-type-options", b"nosniff"),
     (b"cross-origin-resource-policy", b"same-origin"),
 ]
@@ -41,39 +39,9 @@ class Unsafe(Exception):
     """The gateway doesn't start, because it would expose secrets or data."""
 
 
-class Certificate(NamedTuple):
-    """One version of the files that HTTPS uses. It trusts no CA, because callers present no certificates."""
-
-    cert: PemFile
-    key: PemFile
-    context: ssl.SSLContext
-    trusted: tuple[bytes, ...] = ()
-    retained: tuple[bytes, ...] = ()
-
-    @classmethod
-    def load(cls, cert_source: str | PemFile, key_source: str | PemFile) -> Certificate:
-        """Raise BadTls."""
-        cert = read_pem(cert_source, "--https-cert")
-        key = cert if key_source == cert_source else read_pem(key_source, "--https-key")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        load_certificate(context, cert, key, "--https")
-        return cls(cert, key, context)
-
-    def reload(self, *, retains: bool) -> Certificate:
-        loaded = self.load(self.cert.origin or self.cert, self.key.origin or self.key)
-        return self if (loaded.cert.data, loaded.key.data) == (self.cert.data, self.key.data) else loaded
-
-    def following_context(self) -> ssl.SSLContext:
-        """Return a context whose handshakes use the current version of the files."""
-        paths = [each.origin for each in (self.cert, self.key) if each.origin is not None]
-        reloader = Reloader(self, paths, "the HTTPS certificate", "")
-        reloader.log = log.log
-        if paths:
-            self.context.sni_callback = lambda peer, name, _: setattr(peer, "context", reloader.refresh().context)
-        return self.context
-
-
-async def serve(cluster: Cluster, host: str, port: int, hosts: Collection[str], tls: ssl.SSLContext | None) -> None:
+async def serve(
+    cluster: Cluster, host: str, port: int, hosts: Collection[str], tls: Https | None, idle_s_max: float
+) -> None:
     """Raise Unsafe, or OSError if the address can't be used. A second signal ends the wait for requests in progress."""
     config: Config  # it depends on the bound addresses
     loop, signals, state = asyncio.get_running_loop(), asyncio.Queue[None](), ServerState()
@@ -86,7 +54,7 @@ async def serve(cluster: Cluster, host: str, port: int, hosts: Collection[str], 
         listening_hosts(host),
         port,
         backlog=descriptors.backlog(),
-        ssl=tls,
+        ssl=tls.context if tls else None,
         ssl_handshake_timeout=HANDSHAKE_S_MAX if tls else None,
         start_serving=False,
     )
@@ -97,16 +65,19 @@ async def serve(cluster: Cluster, host: str, port: int, hosts: Collection[str], 
         listener.close()
         raise
     logins = Logins(cluster, needs_auth=needs_auth)
-    app = Gateway(logins, [host, *hosts]).app
+    app = Gateway(logins, [host, *hosts], tls).app
     config = Config(app, interface="asgi3", ws="none", lifespan="off", proxy_headers=False, log_config=None)
     await listener.start_serving()
-    following = loop.create_task(logins.follower.run())
+    tasks = [loop.create_task(logins.follower.run())]
+    if tls is not None:
+        tls.reloader.log = log.log
+        tasks.append(loop.create_task(warn_of_expiry(url, tls)))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, signals.put_nowait, None)
     log.info("serving %s for the cluster at %s", url, ",".join(cluster.controllers))
     while True:
         state.default_headers = [(b"date", formatdate(usegmt=True).encode()), *HEADERS]
-        Connection.tick(connections)
+        Connection.tick(connections, idle_s_max)
         with suppress(TimeoutError):
             await asyncio.wait_for(signals.get(), 1)
             break
@@ -121,7 +92,8 @@ async def serve(cluster: Cluster, host: str, port: int, hosts: Collection[str], 
         await asyncio.sleep(0.05)
     for connection in list(connections):
         connection.abort()
-    following.cancel()
+    for task in tasks:
+        task.cancel()
     await logins.close()
 
 

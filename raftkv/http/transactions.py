@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import assert_never
 
 from msgspec import UNSET
@@ -10,8 +11,7 @@ from starlette.responses import Response
 
 import raftkv
 from raftkv.http import messages
-from raftkv.http.exchange import ITEM_BYTES, Request, item_of, json_reply, ttl_s_of
-from raftkv.http.limits import TXN_READ_BYTES_MAX
+from raftkv.http.exchange import COPIES, ITEM_BYTES, Request, check_read_bytes, deferred, item_of, ttl_s_of
 from raftkv.http.messages import Append, Condition, Delete, Get, Incr, Put, Result, Scan, to_bytes
 from raftkv.http.problems import Problem
 from raftkv.http.ranges import Skipped
@@ -38,13 +38,12 @@ class Attempt:
         self._read_bytes = 0
 
     async def run(self, body: messages.Txn) -> Response:
+        self._request.hold(self._body_bytes)  # an earlier attempt is over
         reads = [each for each in body.operations if isinstance(each, Get | Append | Incr)]
         await self._txn.read_ahead(to_bytes(each.key) for each in body.conditions + reads)
         for index, condition in enumerate(body.conditions):
             await self._check(index, condition)
-        reply = json_reply(messages.Results([await self._apply(each) for each in body.operations]))
-        self._request.hold(self._body_bytes + len(reply.body))
-        return reply
+        return self._request.reply(messages.Results([await self._apply(each) for each in body.operations]))
 
     async def _check(self, index: int, condition: Condition) -> None:
         key = to_bytes(condition.key)
@@ -71,7 +70,7 @@ class Attempt:
         match step:
             case Get():
                 found = await self._get(key)
-                return Result(item=None if found is None else item_of(key, found))
+                return Result(item=None if found is None else deferred(partial(item_of, key, found)))
             case Incr():
                 ttl_s, max_ttl_s = ttl_s_of(step.ttl), ttl_s_of(step.max_ttl)
                 return Result(value=await txn.incr(key, step.by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
@@ -82,7 +81,8 @@ class Attempt:
                         await self._get(key)
                 await txn.put(key, to_bytes(step.value), ttl_s=ttl_s, keep_ttl=step.keep_ttl)
             case Append():
-                await self._get(key)
+                found = await self._get(key)
+                self._request.hold_more(0 if found is None else COPIES * len(found.value))  # it is written again
                 await txn.append(key, to_bytes(step.value))
             case Delete():
                 await txn.delete(key)
@@ -102,7 +102,7 @@ class Attempt:
             skipped=skipped,
         ):
             self._count(len(key) + len(found.value))
-            items.append(item_of(key, found, keys_only=step.keys_only))
+            items.append(deferred(partial(item_of, key, found, keys_only=step.keys_only)))
         return Result(items=items, skipped=skipped.count)
 
     async def _get(self, key: bytes) -> raftkv.Value | None:
@@ -116,9 +116,7 @@ class Attempt:
         return found[0] if found else None
 
     def _count(self, read_bytes: int) -> None:
-        """Otherwise a small request could read gigabytes, or copy them on the event loop with repeated appends."""
+        """The request counts what the SDK fetches. This adds repeated reads, which copy it on the event loop."""
         self._read_bytes += ITEM_BYTES + read_bytes
-        if self._read_bytes > TXN_READ_BYTES_MAX:
-            advice = "read fewer keys, or use /v1/snapshot"
-            raise raftkv.TooLarge("the data that the transaction reads", TXN_READ_BYTES_MAX, advice=advice)
-        self._request.hold(self._body_bytes + self._read_bytes)
+        check_read_bytes(self._read_bytes)
+        self._request.hold_more(ITEM_BYTES)

@@ -1,6 +1,6 @@
 """The handlers that serve a watch as Server-Sent Events. An event's ID is its token, which any gateway accepts.
 
-A batch of changes is one event. A client discards an incomplete event, so it never sees half of a shard's commit.
+A commit is never split. A client discards an incomplete event, so it never sees half of a shard's commit.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ async def _events(request: Request, query: WatchQuery, after: str | None) -> Asy
     resets = after == TOO_LARGE
     initial, after = query.initial or resets, None if resets else after
     watch = request.kv.watch(query.prefix, key=query.key, initial=initial, after=after, keys_only=query.keys_only)
+    is_listing, body_bytes = initial and after is None, request.held_bytes
     with request.quotas.watchers.one():
         async with watch:
             yield _frame(WatchEvent("started", watch.token))
@@ -42,10 +43,14 @@ async def _events(request: Request, query: WatchQuery, after: str | None) -> Asy
                 yield _frame(WatchEvent("reset", watch.token, reason=TOO_LARGE_REASON))
             async for event in watch:
                 if isinstance(event, raftkv.Changes):
-                    with request.quotas.batches.json_of(event.changes) as changes:
-                        yield _frame(WatchEvent("changes", event.token), b',"changes":', changes)
-                else:
-                    yield _frame(_message(event))
+                    with request.quotas.batches.pieces_of(event.changes, is_listing=is_listing) as pieces:
+                        for last, json in pieces:
+                            yield _frame(WatchEvent("changes", event.token_at(last)), b',"changes":[', json, b"]")
+                    continue
+                if not isinstance(event, raftkv.Progress):
+                    is_listing = isinstance(event, raftkv.Reset)
+                    request.hold(body_bytes)  # the pages of the listing have been sent
+                yield _frame(_message(event))
 
 
 def _message(event: raftkv.Event) -> WatchEvent:

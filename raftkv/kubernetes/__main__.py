@@ -22,6 +22,7 @@ from raftkv.kubernetes.nodes import Nodes
 from raftkv.kubernetes.release import UPGRADE_FIRST, Generated, Release, Values
 from raftkv.protocol.durations import parse_duration
 from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.security.pem_files import BadTls
 
 log = logging.getLogger("raftkv.kubernetes")
 
@@ -92,7 +93,7 @@ def stop(name: str, domain: str, service: str, timeout: float, dns_cache: float)
     with suppress(OSError):  # the kubelet discards a preStop's output, so it goes into the container's log
         os.dup2(os.open("/proc/1/fd/2", os.O_WRONLY), sys.stderr.fileno())
     api = None
-    with suppress(OSError):  # a policy may keep tokens out of pods, and the drain must still run
+    with suppress(OSError, BadTls):  # a policy may keep tokens out of pods, and the drain must still run
         api = Kubernetes(attempts=1, timeout_s=BRIEF_S)
     pod.wait_to_stop(Nodes(domain), api, name, service, timeout, dns_cache)
 
@@ -102,7 +103,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # PID 1 has no default action
     try:
         programs(prog_name="python -m raftkv.kubernetes")
-    except (LocalFailure, OSError) as error:
+    except (LocalFailure, BadTls, OSError) as error:
         log.error("error: %s", error)
         sys.exit(1)
 

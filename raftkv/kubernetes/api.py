@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.protocol.security.tls_policy import new_foreign_client_context
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S: Final = 30.0
@@ -71,8 +72,7 @@ class Kubernetes:
         self._attempts = attempts
         self._timeout_s = timeout_s
         self._address = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
-        self._context = ssl.create_default_context(cafile=account / "ca.crt")
-        self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CAs of older clusters lack key identifiers
+        self._context = new_foreign_client_context(ssl.SSLContext, str(account / "ca.crt"), "the service account's CA")
         self.namespace = (account / "namespace").read_text(encoding="utf-8").strip()
 
     def is_namespace_deleted(self) -> bool:

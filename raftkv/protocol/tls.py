@@ -66,8 +66,10 @@ SPEAKS_NO_TLS = "does not use TLS; omit the --tls-* options, or restart it with 
 CAME_WITHOUT_TLS = "does not use TLS; it needs {options}, and if it is a daemon, --tls-mode dial or require"
 """What a server with TLS says in its log of a client without."""
 
+UNKNOWN_CA = (7, 18, 19, 20, 21)
+WRONG_HOST = (62, 64)
 _VERIFY_TEXTS = {
-    **dict.fromkeys((7, 18, 19, 20, 21), "has a certificate that is not signed by the CA in --tls-ca"),
+    **dict.fromkeys(UNKNOWN_CA, "has a certificate that is not signed by the CA in --tls-ca"),
     9: "has a certificate that is not valid yet; check the clocks of both machines",
     10: "has an expired certificate or CA certificate; renew it",
     26: "has a certificate whose extendedKeyUsage must include serverAuth and clientAuth",
@@ -99,7 +101,7 @@ def refusal(error: ssl.SSLError, host: str | None) -> TlsRefused:
     """
     reason = error.reason or ""
     if isinstance(error, ssl.SSLCertVerificationError):
-        if error.verify_code in (62, 64):
+        if error.verify_code in WRONG_HOST:
             return TlsRefused(
                 f"has a certificate that is not valid for {host}; its subjectAltName must include that host"
             )

@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+import zlib
 from base64 import b64encode
 from contextlib import closing, contextmanager
 from typing import NamedTuple
@@ -36,7 +37,9 @@ class Reply(NamedTuple):
 class Gateway:
     """`limits` replaces constants of raftkv/http/limits.py. `tls` is the client's context, if the gateway has HTTPS."""
 
-    def __init__(self, folder, *arguments, environment=None, limits=None, tls=None, host="127.0.0.1"):
+    def __init__(
+        self, folder, *arguments, environment=None, limits=None, tls=None, host="127.0.0.1", python=sys.executable
+    ):
         self.port = free_port()
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.port}"
         self.popen = None
@@ -47,7 +50,7 @@ class Gateway:
             f"from raftkv.http import limits; assert {set(limits or ())!r} <= vars(limits).keys(); "
             f"vars(limits).update({limits or {}!r}); from raftkv.cli.main import raftkv; raftkv()"
         )
-        self._command = [sys.executable, "-P", "-c", program, "http", "--listen", f"{host}:{self.port}", *arguments]
+        self._command = [python, "-P", "-c", program, "http", "--listen", f"{host}:{self.port}", *arguments]
 
     def start(self):
         starts = self.log().count(" serving ")
@@ -111,7 +114,7 @@ class Gateway:
 def events_in(response):
     """Yield the data of each complete event, with its `id`."""
     fields = {}
-    for line in response:
+    for line in unzipped_lines(response) if response.headers["content-encoding"] else response:
         if line == b"\n":
             data = json.loads(fields["data"])
             assert data["event"] == fields["event"].decode()
@@ -120,6 +123,14 @@ def events_in(response):
         else:
             name, _, value = line.removesuffix(b"\n").partition(b": ")
             fields[name.decode(errors="replace")] = value
+
+
+def unzipped_lines(response):
+    """Yield each line as soon as it has arrived, which `gzip.open` doesn't."""
+    stream, rest = zlib.decompressobj(wbits=31), b""
+    while data := response.read1():
+        *lines, rest = (rest + stream.decompress(data)).split(b"\n")
+        yield from (line + b"\n" for line in lines)
 
 
 def basic(user, secret):

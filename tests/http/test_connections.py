@@ -81,6 +81,17 @@ def test_client_that_reads_only_after_sending_gets_the_refusal(gateway):
     assert gateway.ask("PUT", "/v1/kv/a", b"v" * 30_000_000, {"Connection": "close"}).problem == (413, "too_large")
 
 
+def test_gateway_needs_no_optional_socket_constant(shared_cluster, tmp_path):
+    """conda-forge's Python 3.13 lacks TCP_NOTSENT_LOWAT."""
+    (tmp_path / "sitecustomize.py").write_text(
+        "import socket\nfor name in dir(socket):\n"
+        "    if name.startswith('TCP_') and name != 'TCP_NODELAY':\n        delattr(socket, name)"
+    )
+    environment = {"PYTHONPATH": str(tmp_path)}
+    with Gateway(tmp_path, "--controllers", shared_cluster.addresses, environment=environment) as gateway:
+        assert gateway.get("/v1/count").status == 200
+
+
 def test_lagging_streams_are_limited(shared_cluster, kv, tmp_path):
     kv.put_many({f"lag/{number}": b"v" * VALUE_BYTES_MAX for number in range(12)})
     limits = {"LAGGING_STREAMS_MAX": 1, "STALL_S_MAX": 9_999}
@@ -113,8 +124,9 @@ def test_pipelined_requests_run_in_order_up_to_a_limit(gateway, kv):
 
 def test_slow_and_idle_clients_are_disconnected(shared_cluster, kv, tmp_path):
     kv.put_many({f"big/{number}": b"v" * VALUE_BYTES_MAX for number in range(12)})
-    limits = {"REQUEST_S_MAX": 2, "STALL_S_MAX": 1, "IDLE_S_MAX": 4}
-    with Gateway(tmp_path, "--controllers", shared_cluster.addresses, limits=limits) as gateway, ExitStack() as stack:
+    limits = {"REQUEST_S_MAX": 2, "STALL_S_MAX": 1}
+    arguments = "--controllers", shared_cluster.addresses, "--idle-timeout", "4s"
+    with Gateway(tmp_path, *arguments, limits=limits) as gateway, ExitStack() as stack:
         with paused(gateway):  # its clock stops, too
             watcher, idle, head, body, reader = (stack.enter_context(gateway.socket()) for _ in range(5))
             watcher.sendall(b"GET /v1/watch?key=patient" + HOST + b"\r\n")
@@ -146,6 +158,9 @@ def test_memory_and_connections_are_limited(shared_cluster, kv, tmp_path):
             assert gateway.ask("PUT", "/v1/kv/never", value).problem == (503, "busy")
             body = {"operations": [{"op": "put", "key": "never", "value": ""}, {"op": "get", "key": "held"}]}
             assert gateway.ask("POST", "/v1/txn", body).problem == (503, "busy")
+            compared = {"conditions": [{"key": "held", "exists": True}]}
+            assert gateway.ask("POST", "/v1/txn", compared).problem == (503, "busy")
+            assert gateway.get("/v1/keys?prefix=held").problem == (503, "busy")
         wait_until(lambda: gateway.get("/v1/kv/held").status == 200)
         assert kv.get("never") is None
         with ExitStack() as stack:

@@ -53,7 +53,8 @@ def test_value_is_exact_and_never_rendered(gateway, value):
         "content-length": str(len(value)),
         "content-type": "application/octet-stream",
         "x-content-type-options": "nosniff",
-        "cache-control": "no-store",
+        "cache-control": "no-store, no-transform",
+        "raftkv-version": str(version),
     }
     assert expected.items() <= set(reply.headers.items()) & set(head.headers.items())
 
@@ -87,13 +88,16 @@ def test_ttls(gateway, kv):
         ({"If-Match": "V"}, True, False),
         ({"If-Match": '"1000000000000", "x,y" , "V"'}, True, False),
         ({"If-Match": "*"}, True, False),
-        ({"If-Match": 'W/"V"'}, False, False),
+        ({"If-Match": 'W/"V"'}, True, False),
+        ({"If-Match": '"V-gzip"'}, True, False),
+        ({"If-Match": 'W/"V0", "V0-br", "V-1"'}, False, False),
         ({"If-Match": '"0V"'}, False, False),
         ({"If-Match": '"0"'}, False, False),
         ({"If-Match": '""'}, False, False),
         ({"If-Match": '"' + "9" * 5_000 + '"'}, False, False),
         ({"If-None-Match": "*"}, False, True),
         ({"If-None-Match": 'W/"V"'}, False, True),
+        ({"If-None-Match": '"V-zstd"'}, False, True),
         ({"If-None-Match": '"1000000000000"'}, True, True),
         ({"If-Match": "*", "If-None-Match": '"V"'}, False, False),
         ({"If-Match": "*", "If-None-Match": '"1000000000000"'}, True, False),

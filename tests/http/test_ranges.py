@@ -96,7 +96,7 @@ def test_snapshot_ignores_later_writes(gateway, kv, large):
 
 
 def test_failed_snapshot_is_never_taken_for_complete(shared_cluster, kv, tmp_path):
-    kv.put_many({"u/1": "v" * 70_000, "u/2": "v" * 900_000})
+    kv.put_many({"u/1": "v" * 70_000, "u/2": "\0" * 150_000})  # the second has 900 kB as JSON
     limits = {"HELD_BYTES_MAX": 500_000}
     with Gateway(tmp_path, "--controllers", shared_cluster.addresses, limits=limits) as gateway:
         with pytest.raises(http.client.IncompleteRead) as cut:

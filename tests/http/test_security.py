@@ -3,11 +3,13 @@
 import shutil
 import ssl
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 import raftkv
 from raftkv.protocol.credentials import new_secret
+from raftkv.protocol.security.https import Certificate
 from tests.cli.clusters import local_up
 from tests.http.callers import REFUSED, assert_refuses_all, last_code, user
 from tests.http.gateway import Gateway, basic
@@ -53,6 +55,8 @@ def test_ambient_credentials_are_ignored(secure, tmp_path, source):
             basic("admin", "x" * 2_000),
         ):
             assert gateway.get("/v1/kv/key", headers).problem == REFUSED
+        foreign = gateway.get("/v1/kv/key", {"Authorization": "Bearer token"}).json["detail"]
+        assert "only Basic" in foreign and "a proxy" in foreign and "revoked" not in foreign
         assert [gateway.get(path).status for path in ("/livez", "/readyz", "/v1/openapi.json")] == [200] * 3
     assert secret not in gateway.log()
 
@@ -143,6 +147,49 @@ def test_own_names_are_accepted(shared_cluster, tmp_path):
     with Gateway(tmp_path, "--controllers", shared_cluster.addresses, *names) as gateway:
         for host in ("localhost", "LOCALHOST.:80", "[::1]:7080", "10.0.0.1", "kv.example:443", "kv", "other"):
             assert gateway.get("/v1/count", {"Host": host, "Sec-Fetch-Site": "none"}).status == 200
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"days": -1}, "has expired"),
+        ({"hosts": "DNS:other.example"}, "mismatch"),
+        ({"extension": "extendedKeyUsage=clientAuth"}, "purpose"),
+    ],
+    ids=lambda each: str(each)[:20],
+)
+def test_certificate_that_callers_would_refuse_replaces_only_another_such(tmp_path, options, reason):
+    authority, live = Authority(tmp_path, is_plain=True), tmp_path / "live.pem"
+    good, bad, worse = authority.issue("good"), authority.issue("bad", **options), authority.issue("worse", **options)
+    foreign = Authority(tmp_path / "other").issue("foreign")
+
+    def replace(old, new):
+        live.write_text(Path(old.cert).read_text() + Path(old.key).read_text())
+        loaded = Certificate(str(live), str(live), ["127.0.0.1", "never.example", "a..b"])
+        live.write_text(Path(new.cert).read_text() + Path(new.key).read_text())
+        return loaded.reload(retains=True) is not loaded
+
+    with pytest.raises(raftkv.BadTls, match=f"--https-cert {live} fails verification: .*{reason}"):
+        replace(good, bad)
+    assert replace(bad, worse) and replace(bad, good) and replace(good, foreign)
+
+
+def test_expired_certificate_is_logged_and_fails_readiness(shared_cluster, tmp_path):
+    authority = Authority(tmp_path / "ca")
+    expired, renewed = authority.issue("expired", days=-1), authority.issue("renewed")
+    careless = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    careless.check_hostname, careless.verify_mode = False, ssl.CERT_NONE
+    files = ["--https-cert", expired.cert, "--https-key", expired.key]
+    gateway = Gateway(tmp_path, "--controllers", shared_cluster.addresses, *files, tls=careless)
+    gateway.start()
+    try:
+        assert gateway.get("/readyz").problem == (503, "unavailable")
+        wait_until(lambda: f"the certificate in --https-cert {expired.cert} expired on" in gateway.log())
+        shutil.copy(renewed.cert, expired.cert)
+        shutil.copy(renewed.key, expired.key)
+        wait_until(lambda: gateway.get("/readyz").status == 200)
+    finally:
+        gateway.kill()
 
 
 def test_https_follows_its_certificate(shared_cluster, tmp_path):

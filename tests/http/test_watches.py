@@ -1,5 +1,6 @@
 """Server-Sent Events. test_history.py has a watcher that changes gateways during failures."""
 
+import json
 from contextlib import ExitStack
 
 import pytest
@@ -97,8 +98,38 @@ def test_watchers_share_the_memory_of_a_batch():
     memory = Quota(5_000_000, "full")
     batches, change = Batches(memory), raftkv.Change("put", b"k", b"v" * 1_000_000, 1, 0)
     with ExitStack() as stack:
-        first, *others = [stack.enter_context(batches.json_of([change])) for _ in range(100)]
+        first, *others = [stack.enter_context(batches.pieces_of([change], is_listing=False)) for _ in range(100)]
         assert all(each is first for each in others)
         with pytest.raises(raftkv.Busy):
-            stack.enter_context(batches.json_of([change._replace(revision=2)]))
+            stack.enter_context(batches.pieces_of([change._replace(revision=2)], is_listing=False))
     assert memory.left == 5_000_000
+
+
+def test_long_batches_are_split_between_transactions(gateway, kv):
+    def until(events, count):
+        found = []
+        while sum(len(each["changes"]) for each in found) < count:
+            found.append(following(events))
+        return found
+
+    def keys_in(found):
+        return [change["key"] for each in found for change in each["changes"]]
+
+    def largest(found):
+        return max(len(json.dumps(each, separators=(",", ":"))) for each in found)
+
+    with gateway.watch("prefix=%7Bsplit%7D") as events:
+        started = next(events)
+    commits = [[f"{{split}}/{number:02}/{each:03}" for each in range(70 if number else 600)] for number in range(20)]
+    for keys in commits:
+        kv.commit_if({}, dict.fromkeys(keys, "v" * 100))
+    written = [key for keys in commits for key in keys]
+    with gateway.watch("prefix=%7Bsplit%7D", {"Last-Event-ID": started["id"]}) as events:
+        whole, *others = until(events, len(written))
+    assert keys_in([whole]) == commits[0] and keys_in([whole, *others]) == written
+    assert largest(others) < 65_536 and all(len(each["changes"]) % 70 == 0 for each in others)
+    with gateway.watch("prefix=%7Bsplit%7D", {"Last-Event-ID": others[0]["id"]}) as events:
+        assert keys_in(until(events, len(keys_in(others[1:])))) == keys_in(others[1:])
+    with gateway.watch("prefix=%7Bsplit%7D&initial") as events:
+        listing = until(events, len(written))
+    assert largest(listing) < 65_536 and keys_in(listing) == written

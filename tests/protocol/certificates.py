@@ -33,15 +33,19 @@ class Files(NamedTuple):
 
 
 class Authority:
-    """A CA in a folder of its own: an intermediate one if it gets a `root`. All roots have the same name."""
+    """A CA in a folder of its own: an intermediate one if it gets a `root`. All roots have the same name.
 
-    def __init__(self, folder: Path, root: Authority | None = None, *, days: int = 400) -> None:
+    A root that `is_plain` has only what `openssl req -x509` adds by default.
+    """
+
+    def __init__(self, folder: Path, root: Authority | None = None, *, days: int = 400, is_plain: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
         if root is None:
             self.cert, self._key = folder / "ca.crt", folder / "ca.key"
             files = ("-keyout", self._key, "-out", self.cert)
-            usage = ("-addext", "keyUsage=critical,keyCertSign,cRLSign")  # default contexts require it since 3.13
+            # Default contexts require this since Python 3.13.
+            usage = () if is_plain else ("-addext", "keyUsage=critical,keyCertSign,cRLSign")
             openssl("req", "-x509", *NEW_KEY, "-subj", "/CN=test CA", "-days", str(days), *usage, *files)
         else:
             issued = root.issue(folder.name, "", days=days, extension="basicConstraints=critical,CA:TRUE")

@@ -516,7 +516,7 @@ def odd(world: World, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str
         ("empty", "key", "ca", "--tls-cert {cert}: the file contains no PEM certificate"),
         ("cert", "other", "ca", "--tls-key {key}: the key does not match the certificate in --tls-cert {cert}"),
         ("cert", "rsa", "ca", "--tls-key {key}: the key does not match the certificate in --tls-cert {cert}"),
-        ("cert", "locked", "ca", "--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase"),
+        ("cert", "locked", "ca", "--tls-key {key}: the key is encrypted; decrypt it with `openssl pkey`"),
         ("cert", "cert", "ca", "--tls-key {key}: the file contains no PEM private key"),
         ("cert", "empty", "ca", "--tls-key {key}: the file contains no PEM private key"),
         ("cert", "key", "key", "--tls-ca {ca}: the file contains no PEM certificate"),

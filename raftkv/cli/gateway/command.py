@@ -17,6 +17,7 @@ from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.tls_files import client_ssl
 from raftkv.client.settings import TIMEOUT_S_DEFAULT, TLS_KEYS
 from raftkv.daemons import logs
+from raftkv.http.limits import IDLE_S_DEFAULT
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.tls import BadTls
 
@@ -56,6 +57,14 @@ This command needs `raftkv[http]`; see `raftkv manual http`.
 @option("--controllers", type=AddressesType(), help=CONTROLLERS_HELP)
 @option("--context", metavar="NAME", help="Use the cluster of the table [contexts.NAME] in the settings file.")
 @option("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Timeout of each request.")
+@option(
+    "--idle-timeout",
+    "idle_s_max",
+    variable="RAFTKV_HTTP_IDLE_TIMEOUT",
+    type=Seconds(),
+    default=f"{IDLE_S_DEFAULT}s",
+    help="Close connections that are idle for this long. Keep it above the idle timeout of your load balancer.",
+)
 @tls_options
 @option("--insecure", is_flag=True, help="Beyond loopback, allow plain HTTP, an open cluster, and secrets without TLS.")
 @option("--access-log", is_flag=True, help="Log each request's address, URL and status. URLs contain keys.")
@@ -67,7 +76,8 @@ def http(**options: Any) -> None:
     import uvloop
 
     from raftkv.http.cluster import Cluster
-    from raftkv.http.server import Certificate, Unsafe, serve
+    from raftkv.http.server import Unsafe, serve
+    from raftkv.protocol.security.https import Https
 
     try:
         host, port = split_address(options["listen"])
@@ -82,7 +92,7 @@ def http(**options: Any) -> None:
     if (cert is None) != (key is None):
         raise UsageError("--https-cert and --https-key must be given together")
     try:
-        https = None if cert is None else Certificate.load(cert, key).following_context()
+        https = None if cert is None else Https(cert, key, [name.strip(".") for name in (host, *hosts)])
     except BadTls as error:
         raise UsageError(str(error)) from None
 
@@ -100,7 +110,7 @@ def http(**options: Any) -> None:
         logging.warning("%s", access.withheld)
     gc.freeze()  # or each full collection would examine all modules
     try:
-        uvloop.run(serve(cluster, host, port, hosts, https))
+        uvloop.run(serve(cluster, host, port, hosts, https, options["idle_s_max"]))
     except Unsafe as error:
         raise UsageError(str(error)) from None
     except OSError as error:

@@ -66,6 +66,7 @@ class Reply(NamedTuple):
     served: list[int]
     unserved: list[int]
     origin: tuple[int, ...] = ()
+    size_bytes: int = 0
 
 
 FetchRange = Callable[[Span, int, int], Coroutine[Any, Any, Reply]]
@@ -273,7 +274,8 @@ def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Repl
     found: Iterable[Value] = map(tuple.__new__, repeat(Value), zip(values, versions, strict=True))
     if details:
         found = _with_details(list(found), details)
-    return Reply(zip(keys, found, strict=True), counted, resume, served, unserved, tuple(origin))
+    size_bytes = sum(map(len, keys)) + sum(map(len, values))
+    return Reply(zip(keys, found, strict=True), counted, resume, served, unserved, tuple(origin), size_bytes)
 
 
 def _are_all(column: object, kind: object) -> bool:

@@ -31,6 +31,7 @@ from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, UNPURGED, Range, Scan, ScanShards
+from raftkv.protocol.runtime.meters import task_meter
 
 FIRST_PAGES_AT_ONCE = 16
 """How many requests for first pages are in flight at the same time."""
@@ -181,6 +182,7 @@ class Scanner:
         )
         decode = partial(decode_range, prefix=self.prefix, span=span, range_flags=range_flags)
         reply = await self._read(self._call(), request, decode)
+        task_meter.get().note_page(shards[0], reply.size_bytes)
         if self._on_reply is not None:
             self._on_reply(reply)
         return reply

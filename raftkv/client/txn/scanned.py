@@ -25,6 +25,7 @@ from raftkv.protocol.errors import Conflict, TooLarge
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.parts import ScannedRange
 from raftkv.protocol.requests.reads import NO_FLAGS, CheckRange
+from raftkv.protocol.runtime.meters import task_meter
 
 VALUE_BYTES_MAX = 64 * 1024 * 1024
 """The stored values that one scan in a transaction may return."""
@@ -87,11 +88,12 @@ async def list_range(
     versions: dict[bytes, int] = {}
     values: dict[bytes, Value] = {}
     visible: list[Pair] = []
-    counted = size_bytes = 0
+    counted, size_bytes, meter = 0, 0, task_meter.get()
     async with aclosing(_interleave(batches, written, reverse)) as pairs:
         async for key, stored in pairs:
             if stored is not None:
                 versions[key] = stored.version
+                meter.note_kept(len(key))
             value = written.get(key, stored)
             if value is not None and not keys_only and type(value) is Collection:
                 visible.append((key, Collection(b"", value.version)))  # only its key is reported
@@ -101,6 +103,7 @@ async def list_range(
                 if value is stored and not keys_only:
                     values[key] = value
                     size_bytes += len(value.value)
+                    meter.note_kept(len(value.value))
             if len(versions) > TXN_KEYS_MAX:
                 raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX, advice=ADVICE)
             if size_bytes > VALUE_BYTES_MAX:

@@ -33,6 +33,7 @@ from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, W
 from raftkv.protocol.limits import WATCH_LISTED_SHARDS_MAX
 from raftkv.protocol.replies.watches import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
 from raftkv.protocol.requests.reads import KEYS_ONLY
+from raftkv.protocol.runtime.meters import task_meter
 
 QUEUED_EVENTS_MAX: Final = 8
 EVENT_BYTES: Final = 256 * 1024
@@ -432,7 +433,10 @@ class Watch:
             else:
                 self._unlisted.pop(shard, None)
         if changes:
-            self._push(Changes(self._scope, {}, changes, {}, gid, ()), sum(len(each.value or b"") for each in changes))
+            size_bytes = sum(len(each.key) + len(each.value or b"") for each in changes)
+            if reply.pages:  # otherwise this may be the task of another watch
+                task_meter.get().note_page(gid, size_bytes)
+            self._push(Changes(self._scope, {}, changes, {}, gid, ()), size_bytes)
         if not self._unlisted:
             self._push(Synced(self._scope, self._cursors))
 

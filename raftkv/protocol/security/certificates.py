@@ -54,14 +54,14 @@ class _Certificate(NamedTuple):
         return self.subject == other.issuer
 
 
-def expiry_of(cert: PemSource, ca: PemSource) -> Expiry:
+def expiry_of(cert: PemSource, ca: PemSource | None, option: str = "--tls-cert") -> Expiry:
     """Return when the certificate in the file `cert` stops being accepted. Raises ValueError.
 
     Only the CAs on its path count, up to the first one in the file `ca`. Of a CA that was renewed, the latest counts.
     """
-    leaf, *intermediates = _parse(read_pem(cert, "--tls-cert"), f"a CA in --tls-cert {cert}")
-    trusted = _parse(read_pem(ca, "--tls-ca"), f"the CA in --tls-ca {ca}", skips_unreadable=True)
-    path = [leaf._replace(expiry=Expiry(leaf.expiry.unix_s, f"the certificate in --tls-cert {cert}"))]
+    leaf, *intermediates = _parse(read_pem(cert, option), f"a CA in {option} {cert}")
+    trusted = [] if ca is None else _parse(read_pem(ca, "--tls-ca"), f"the CA in --tls-ca {ca}", skips_unreadable=True)
+    path = [leaf._replace(expiry=Expiry(leaf.expiry.unix_s, f"the certificate in {option} {cert}"))]
     while path[-1] not in trusted:
         issuers = [each for each in trusted if each.is_issuer_of(path[-1])]
         issuers = issuers or [each for each in intermediates if each.is_issuer_of(path[-1]) and each not in path]

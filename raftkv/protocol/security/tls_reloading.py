@@ -9,6 +9,7 @@ from __future__ import annotations
 import _socket
 import os
 import ssl
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
@@ -57,9 +58,8 @@ class Contexts:
         if _contents(files) == _contents(self.files) and retained == self.retained:
             return self
         loaded = Contexts(files, self._clients_optional)
-        for host in dict.fromkeys((None, self.host)):
-            if (reason := loaded._refusal(host)) is not None and self._refusal(host) is None:
-                raise BadTls(f"--tls-cert {files.cert} fails verification with --tls-ca {files.ca}: {reason}")
+        problem = f"--tls-cert {files.cert} fails verification with --tls-ca {files.ca}"
+        check_renewal(self._refusal, loaded._refusal, [self.host], problem)
         if retained:
             loaded = Contexts(files, self._clients_optional, retained)
         loaded.host = self.host
@@ -72,19 +72,36 @@ class Contexts:
         cert, key, ca = (each and PemFile(each.path, each.data) for each in (self.files.cert, self.files.key, self._ca))
         assert ca is not None
         client = new_client_context(ssl.SSLContext, cert, key, ca)
-        client.check_hostname = host is not None
         if self.server is None:  # a client's certificate need not be valid for a server
-            client.verify_mode = ssl.CERT_NONE
-        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-        server = new_server_context(ssl.SSLContext, cert, key, ca, False)
-        try:
-            ends = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
-            for end in ends * 2:
-                with suppress(ssl.SSLWantReadError):
-                    end.do_handshake()
-        except ssl.SSLError as error:
-            return getattr(error, "verify_message", None) or reason_text(str(error.reason))
-        return None
+            client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+        return handshake_refusal(client, new_server_context(ssl.SSLContext, cert, key, ca, False), host)
+
+
+Refusal = Callable[[str | None], str | None]
+"""Tells why peers would refuse a certificate, at a host if one is given."""
+
+
+def check_renewal(old: Refusal, new: Refusal, hosts: Iterable[str | None], problem: str) -> None:
+    """Raise BadTls, which begins with `problem`, if peers that accept the old certificate would refuse the new one."""
+    for host in dict.fromkeys((None, *hosts)):
+        if (reason := new(host)) is not None and old(host) is None:
+            raise BadTls(f"{problem}: {reason}")
+
+
+def handshake_refusal(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None) -> str | None:
+    """Return why a handshake in memory fails, or None. This modifies `client`."""
+    client.check_hostname = host is not None
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        ends = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
+        for end in ends * 2:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLError as error:
+        return getattr(error, "verify_message", None) or reason_text(str(error.reason))
+    except ValueError:
+        return "invalid host name"
+    return None
 
 
 class TlsReloader(Reloader[Contexts]):

@@ -187,12 +187,18 @@ def test_passwords_are_used_and_never_shown(start, end, expected, cli, source):
 
 
 def test_tls_verifies_the_server_and_presents_a_certificate(cli, target, tmp_path):
-    files, port = Authority(tmp_path).issue("redis"), free_port()
+    files, port = Authority(tmp_path, is_plain=True).issue("redis", "IP:127.0.0.1"), free_port()
     options = "--tls-port", port, "--tls-cert-file", files.cert, "--tls-key-file", files.key
     with redis_server(tmp_path, *options, "--tls-ca-cert-file", files.ca) as plain, connect(plain) as source:
         source.set("k", "v")
         trusting = f"rediss://127.0.0.1:{port}?ssl_ca_certs={files.ca}"
         assert "?ssl_ca_certs=FILE" in cli(f"import rediss://127.0.0.1:{port}")[2]
+        other = Authority(tmp_path / "other").cert
+        assert "not signed by the authority in" in cli(f"import rediss://127.0.0.1:{port}?ssl_ca_certs={other}")[2]
+        misnamed = f"import {trusting.replace('127.0.0.1', 'localhost')}"
+        assert "ssl_check_hostname=false" in cli(misnamed)[2]
+        assert "a client certificate" in cli(f"{misnamed}&ssl_check_hostname=false")[2]
+        assert "contains no PEM private key" in cli(f"import {trusting}&ssl_certfile={files.cert}")[2]
         assert "TLS (rediss://)" in cli(f"import redis://127.0.0.1:{port}")[2]
         assert (cli(f"import {trusting}")[0], target.keys()) == (3, [])
         assert cli(f"import {trusting}&ssl_certfile={files.cert}&ssl_keyfile={files.key}")[0] == 0

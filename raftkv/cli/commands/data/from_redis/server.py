@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import ssl
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -15,6 +16,9 @@ from redis.asyncio import Connection, SSLConnection
 
 from raftkv.cli.files.records import Unavailable, Unreadable, Unsupported
 from raftkv.protocol.addresses import format_address
+from raftkv.protocol.security.pem_files import BadTls, read_pem
+from raftkv.protocol.security.tls_policy import load_certificate, new_foreign_client_context
+from raftkv.protocol.tls import UNKNOWN_CA, WRONG_HOST
 
 Command = tuple[Any, ...]
 
@@ -40,7 +44,8 @@ class Url(NamedTuple):
     database: int | None
     user: str | None
     password: str | None
-    tls: dict[str, Any] | None
+    tls: ssl.SSLContext | None
+    names_ca: bool
 
 
 def parse_url(text: str) -> Url:
@@ -56,21 +61,34 @@ def parse_url(text: str) -> Url:
             "expected redis://[USER:PASSWORD@]HOST[:PORT][/DB]; percent-encode the password, or set REDISCLI_AUTH"
         ) from None
     is_tls = parts.scheme.endswith(("rediss", "valkeys"))
-    tls: dict[str, Any] = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if not tls.keys() <= set(TLS_PARAMETERS if is_tls else ()):
+    parameters = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if not parameters.keys() <= set(TLS_PARAMETERS if is_tls else ()):
         raise Unreadable(f"only rediss:// takes parameters, and only these: {', '.join(TLS_PARAMETERS)}")
-    check = tls.pop("ssl_check_hostname", "true").lower()
-    if check not in ("true", "false"):
-        raise Unreadable("ssl_check_hostname must be true or false")
-    for name, path in tls.items():
-        if not os.access(path.replace("\0", "?"), os.R_OK):
-            raise Unreadable(f"{name}: can't read {path}")
-    tls["ssl_check_hostname"] = check == "true"
+    tls, names_ca = _tls_context(parameters) if is_tls else None, "ssl_ca_certs" in parameters
     user, password = unquote(parts.username or ""), unquote(parts.password or "") or os.environ.get("REDISCLI_AUTH")
     if parts.password is None and not password:  # as in redis-cli, a single word is the password
         user, password = "", user
     database = parts.path.strip("/")
-    return Url(host, port, int(database) if database else None, user or None, password or None, tls if is_tls else None)
+    return Url(host, port, int(database) if database else None, user or None, password or None, tls, names_ca)
+
+
+def _tls_context(parameters: dict[str, str]) -> ssl.SSLContext:
+    """As in redis-py, the system's CAs are trusted too, and the certificate's file may have the key."""
+    ca, cert, key, check = map(parameters.get, TLS_PARAMETERS)
+    if check is not None and check.lower() not in ("true", "false"):
+        raise Unreadable("ssl_check_hostname must be true or false")
+    if cert is None and key is not None:
+        raise Unreadable("ssl_keyfile needs ssl_certfile")
+    try:
+        context = new_foreign_client_context(ssl.SSLContext, ca, "ssl_ca_certs")
+        if cert is not None:
+            chain = read_pem(cert, "ssl_certfile")
+            load_certificate(context, chain, read_pem(key or chain, "ssl_keyfile"), ("ssl_certfile", "ssl_keyfile"))
+    except BadTls as error:
+        raise Unreadable(str(error)) from None
+    context.load_default_certs()
+    context.check_hostname = check is None or check.lower() == "true"
+    return context
 
 
 class Server:
@@ -81,6 +99,7 @@ class Server:
         self.unknown: set[bytes] = set()
         self._timeout_s = timeout_s
         self._is_tls = url.tls is not None
+        self._names_ca = url.names_ca
         self._connection = (SSLConnection if self._is_tls else Connection)(
             host=url.host,
             port=url.port,
@@ -90,8 +109,9 @@ class Server:
             socket_timeout=None,  # `ask` has one timer for a whole pipeline, which is much cheaper
             socket_connect_timeout=None,
             encoding_errors="surrogateescape",
-            **url.tls or {},
         )
+        if isinstance(self._connection, SSLConnection):
+            self._connection.ssl_context.context = url.tls
 
     async def close(self) -> None:
         await self._connection.disconnect(nowait=True)
@@ -136,8 +156,17 @@ class Server:
             return Unsupported(f"a key on {self.address} has changed or moved while it was read: {CHANGING}")
         if isinstance(error, exceptions.ResponseError):
             return Unsupported(text)
-        if "CERTIFICATE_VERIFY_FAILED" in text:
-            return Unsupported(f"{text}; name the server's authority as in rediss://HOST:PORT?ssl_ca_certs=FILE")
+        if isinstance(cause := error.__context__, ssl.SSLCertVerificationError):
+            return Unsupported(f"{self.address}: {cause.verify_message.rstrip('.')}; {self._advice(cause.verify_code)}")
         if not self._connection.is_connected and "connecting to" not in text:
             text += "; check whether it needs " + ("a client certificate" if self._is_tls else "TLS (rediss://)")
         return Unavailable(text)
+
+    def _advice(self, verify_code: int) -> str:
+        if verify_code in WRONG_HOST:
+            return "use a name that its certificate has, or add ssl_check_hostname=false to the URL"
+        if verify_code not in UNKNOWN_CA:
+            return "replace the server's certificate, or check this machine's clock"
+        if self._names_ca:
+            return "its certificate is not signed by the authority in ssl_ca_certs"
+        return "name the server's authority as in rediss://HOST:PORT?ssl_ca_certs=FILE"
