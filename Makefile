@@ -13,6 +13,7 @@
 #   make check-platforms  run mypy on the source, for every supported Python version on Linux and macOS
 #   make test-install  install the last commit, compiled, on Python 3.14 (needs micromamba); then put and get.
 #                   Also test a client on Python 3.15 against the daemons in .venv
+#   make test-extras  install and use each optional extra on each supported Python (needs micromamba and redis-server)
 #   make bucket-tools  install SeaweedFS, MinIO and rclone (needs micromamba), without which bucket tests are skipped
 #   make chart-tools  install Helm (needs micromamba), without which the tests of the chart are skipped
 #   make test-kubernetes  run the chart's drill on a throwaway Kubernetes; needs root, Debian and Docker
@@ -31,6 +32,7 @@ PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
 # Runs only clients, because rocksdict has no builds for it.
 CLIENT_PYTHON := 3.15
 PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS) $(CLIENT_PYTHON)))
+EXTRAS_TESTS := $(addprefix test-extras-,$(PYTHON_VERSIONS) $(CLIENT_PYTHON))
 NEWEST := $(lastword $(PYTHON_VERSIONS))
 # Without the bytecode cache, every worker, and every command and daemon that a test starts, would compile the source.
 PYTEST = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --cpu-times=build/cpu-times/$@.tsv
@@ -41,10 +43,10 @@ ALONE := tests/system/test_storm.py tests/nodes/test_drill.py tests/compatibilit
 
 .PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client bucket-tools wheel help
-.PHONY: chart-tools test-kubernetes release-containers release-in-process
+.PHONY: test-extras $(EXTRAS_TESTS) chart-tools test-kubernetes release-containers release-in-process
 
 help:
-	@sed -n '3,19s/^# \{0,1\}//p' Makefile
+	@sed -n '3,20s/^# \{0,1\}//p' Makefile
 
 demo: $(VENV)/.installed
 	@$(BIN)/raftkv demo
@@ -78,6 +80,7 @@ test-docker: $(VENV)/.installed-dev
 # With SEEDS=all the long tests have more seeds, too.
 test-release: $(VENV)/.installed-dev
 	$(MAKE) --jobs $(WORKERS) --output-sync test-install check-platforms
+	$(MAKE) test-extras
 	$(MAKE) bucket-tools chart-tools $(KUBERNETES_TOOLS)
 	$(if $(filter all,$(SEEDS)),$(MAKE) test-long)
 	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' $(ALONE:%=--ignore %)
@@ -119,6 +122,11 @@ test-install-servers: build/python-$(NEWEST)/bin/python
 
 test-install-client: build/python-$(CLIENT_PYTHON)/bin/python $(VENV)/.installed-dev
 	RAFTKV_TEST_CLIENT_PYTHON='$(CURDIR)/$<' $(PYTEST) tests/system/test_client_python.py
+
+test-extras: $(EXTRAS_TESTS)
+
+$(EXTRAS_TESTS): test-extras-%: build/python-%/bin/python $(VENV)/.installed-dev
+	RAFTKV_TEST_EXTRAS_PYTHON='$(CURDIR)/$<' $(PYTEST) tests/system/test_extras.py
 
 # One after the other, because they share micromamba's package cache.
 build/python-$(CLIENT_PYTHON)/bin/python: | build/python-$(NEWEST)/bin/python
