@@ -19,7 +19,7 @@ from starlette.types import Receive, Scope, Send
 import raftkv
 from raftkv.http import openapi, problems
 from raftkv.http.decoding import decode_body, decode_query
-from raftkv.http.exchange import Quotas, Request, Stream, json_reply
+from raftkv.http.exchange import PIECE_BYTES, LongReply, Quotas, Request, Stream, json_reply
 from raftkv.http.logins import Login, Logins, credentials_in
 from raftkv.http.messages import Failure, Health
 from raftkv.http.operations import OPERATIONS, Operation
@@ -31,8 +31,6 @@ from raftkv.protocol.security.https import Https
 
 Serve = Callable[[Request, Send], Awaitable[None]]
 
-PIECE_BYTES = 64 * 1024
-"""A long reply is sent in pieces, so that its connection can tell a slow reader from a stalled one."""
 _HOST = re.compile(r"(?:\[(.*)\]|([^:]*?)\.?)(?::\d*)?")
 
 
@@ -78,8 +76,8 @@ class Gateway:
             reply = await (handler(request, query, body) if operation.body else handler(request, query))
             if isinstance(reply, Stream):
                 await _send_stream(request, reply, login, send)
-            elif not request.connection.reply_at_once(reply):
-                size = len(reply.body)  # a write holds its reply already, and must not be refused any more
+            elif isinstance(reply, LongReply) or not request.connection.reply_at_once(reply):
+                size = sum(map(len, _parts_of(reply)))  # a write holds its reply already, and must not be refused now
                 request.hold(min(size, request.held_bytes) if operation.is_write else size)
                 del body
                 await _send(reply, send)
@@ -166,14 +164,21 @@ def _host_name(header: bytes) -> str | None:
 
 async def _send(reply: Response, send: Send, *, is_last: bool = True) -> None:
     await send({"type": "http.response.start", "status": reply.status_code, "headers": reply.raw_headers})
-    await _send_body(reply.body, send, is_last=is_last)
+    *parts, last = _parts_of(reply)
+    for part in parts:
+        await _send_body(part, send, is_last=False)
+    await _send_body(last, send, is_last=is_last)
 
 
-async def _send_body(body: bytes | memoryview, send: Send, *, is_last: bool) -> None:
+def _parts_of(reply: Response) -> list[bytes]:
+    return reply.parts if isinstance(reply, LongReply) else [bytes(reply.body)]
+
+
+async def _send_body(body: bytes, send: Send, *, is_last: bool) -> None:
     for at in range(0, len(body) or 1, PIECE_BYTES):
         has_more = not is_last or at + PIECE_BYTES < len(body)
-        await send({"type": "http.response.body", "body": bytes(body[at : at + PIECE_BYTES]), "more_body": has_more})
-        if at + PIECE_BYTES < len(body):
+        await send({"type": "http.response.body", "body": body[at : at + PIECE_BYTES], "more_body": has_more})
+        if at + PIECE_BYTES <= len(body):
             await asyncio.sleep(0)  # a fast reader never blocks, and a thousand would stall all other requests
 
 

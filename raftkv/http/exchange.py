@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, zip_longest
 from operator import attrgetter
 from typing import NamedTuple, TypeVar, cast
 
@@ -26,11 +26,12 @@ T = TypeVar("T")
 Chunk = tuple[bytes, ...]
 """Parts of a stream that nothing may come between. Their producer counts them against the quota of memory."""
 
+PIECE_BYTES = 64 * 1024
+"""A long reply is sent in pieces, so that its connection can tell a slow reader from a stalled one."""
 ITEM_BYTES = 128
 """What an item of a reply counts besides its key and value."""
 COPIES = 4
 """How often a JSON body and a watch's unsent changes count. They also exist decoded, and in the SDK's buffers."""
-_ENCODER = msgspec.json.Encoder()
 
 
 class Quota:
@@ -145,13 +146,30 @@ class Request(starlette.requests.Request, Meter):
 
     def reply(self, message: object) -> Response:
         """Like `json_reply`, but encode and hold the `deferred` items one by one. JSON may take six bytes per byte."""
+        items: list[Callable[[], object]] = []
 
-        def encode(item: Callable[[], object]) -> msgspec.Raw:
-            json = _ENCODER.encode(item())
-            self.hold_more(len(json))
-            return msgspec.Raw(json)
+        def mark(item: Callable[[], object]) -> msgspec.Raw:
+            items.append(item)
+            return msgspec.Raw(b"\0")  # which JSON never contains
 
-        return json_reply(message, encoder=msgspec.json.Encoder(enc_hook=encode))
+        parts, part = [], bytearray()
+        for text, item in zip_longest((msgspec.json.encode(message, enc_hook=mark) + b"\n").split(b"\0"), items):
+            part += text
+            if item is not None:
+                part += msgspec.json.encode(item())
+            if item is None or len(part) >= PIECE_BYTES:
+                self.hold_more(len(part))
+                parts.append(bytes(part))
+                part.clear()
+        return LongReply(parts) if len(parts) > 1 else Response(parts[0], 200, None, "application/json")
+
+
+class LongReply(Response):
+    """JSON in `parts`. Joining them would double the memory, and fragment the heap."""
+
+    def __init__(self, parts: list[bytes]) -> None:
+        super().__init__(None, 200, {"content-length": str(sum(map(len, parts)))}, "application/json")
+        self.parts = parts
 
 
 class Stream(NamedTuple):
@@ -178,13 +196,8 @@ def deferred(item: Callable[[], T]) -> T:
     return cast(T, item)
 
 
-def json_reply(
-    message: object, headers: Mapping[str, str] | None = None, encoder: msgspec.json.Encoder = _ENCODER
-) -> Response:
-    body = bytearray()
-    encoder.encode_into(message, body)
-    body += b"\n"  # in place, because a reply may have 100 MB
-    return Response(memoryview(body), 200, headers, "application/json")
+def json_reply(message: object, headers: Mapping[str, str] | None = None) -> Response:
+    return Response(msgspec.json.encode(message) + b"\n", 200, headers, "application/json")
 
 
 def item_of(key: bytes, found: raftkv.Value, *, keys_only: bool = False) -> Item:
@@ -206,7 +219,7 @@ def _split(changes: list[raftkv.Change], is_listing: bool) -> Iterator[Piece]:
     """Divide a batch into events of up to EVENT_BYTES_MAX. What a transaction has changed in a shard stays together."""
     piece, count = bytearray(), 0
     for _, group in groupby(changes, id if is_listing else attrgetter("shard", "revision")):
-        encoded = [_ENCODER.encode(_change(each)) for each in group]
+        encoded = [msgspec.json.encode(_change(each)) for each in group]
         json = b",".join(encoded)
         if piece and len(piece) + len(json) >= limits.EVENT_BYTES_MAX:
             yield Piece(count - 1, bytes(piece))

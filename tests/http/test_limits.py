@@ -40,6 +40,8 @@ class Trial(NamedTuple):
     callers: int = CALLERS
     budget: int = limits.HELD_BYTES_MAX
     """How many bytes the gateway may hold for these requests."""
+    rounds: int = 1
+    """With several, memory that only the garbage collector frees would add up."""
 
 
 def head(line, *headers):
@@ -65,6 +67,10 @@ def txn(operations=(), conditions=()):
 
 def each_big(op, **members):
     return txn({"op": op, "key": key, **members} for key in BIG)
+
+
+def compared(keys):
+    return [{"key": key, "exists": True} for key in keys]
 
 
 def get(target, *headers):
@@ -102,11 +108,13 @@ TRIALS = [
     Trial("TXN_BODY_BYTES_MAX", "token", lambda: chunked("POST /v1/watch", 10 * limits.TXN_BODY_BYTES_MAX), REFUSED),
     Trial("BODY_STRINGS_MAX", "conditions", lambda: txn([], [{"key": ""}] * (STRINGS // 2)), REFUSED),
     Trial("TXN_READ_BYTES_MAX", "scan", lambda: txn([{"op": "scan", "prefix": "big/"}]), REFUSED),
+    Trial("TXN_READ_BYTES_MAX", "scan again", lambda: txn([{"op": "scan", "prefix": "big/"}]), REFUSED, rounds=8),
+    Trial("TXN_READ_BYTES_MAX", "gets again", lambda: each_big("get"), REFUSED, rounds=8),
     Trial("TXN_READ_BYTES_MAX", "scans", lambda: txn({"op": "scan", "prefix": key} for key in BIG), REFUSED),
     Trial("TXN_READ_BYTES_MAX", "gets", lambda: each_big("get"), REFUSED),
     Trial("TXN_READ_BYTES_MAX", "appends", lambda: each_big("append", value=""), REFUSED),
     Trial("TXN_READ_BYTES_MAX", "keep_ttl", lambda: each_big("put", value="", keep_ttl=True), REFUSED),
-    Trial("TXN_READ_BYTES_MAX", "conditions", lambda: txn([], ({"key": key, "exists": True} for key in BIG)), REFUSED),
+    Trial("TXN_READ_BYTES_MAX", "conditions", lambda: txn([], compared(BIG)), REFUSED),
     Trial("TXN_READ_BYTES_MAX", "one key", lambda: txn([{"op": "get", "key": BIG[0]}] * len(BIG)), REFUSED),
     Trial("PAGE_ITEMS_MAX", "limit", lambda: get(f"/v1/keys?limit={10 * limits.PAGE_ITEMS_MAX}"), {400}, budget=0),
     Trial("PAGE_BYTES_MAX", "page", lambda: get("/v1/keys?prefix=big/"), SERVED),
@@ -129,6 +137,7 @@ TRIALS = [
         {400, 503},
         10 * limits.HELD_BYTES_MAX // limits.TXN_BODY_BYTES_MAX,
     ),
+    Trial("HELD_BYTES_MAX", "reads", lambda: txn([], compared(BIG[:15])), SERVED, rounds=8),
     Trial("HELD_BYTES_MAX", "replies", lambda: txn({"op": "get", "key": key} for key in BIG[:15]), SERVED),
 ]
 
@@ -187,12 +196,15 @@ def test_tenfold_excess_costs_little(shared_cluster, stored, tmp_path, trial):
         pid = gateway.popen.pid
         assert gateway.get("/v1/count").status == 200
         before_s, before_bytes = cpu_s_of(pid), peak_bytes_of(pid)
-        clients = [stack.enter_context(gateway.socket()) for _ in range(trial.callers)]
-        with ThreadPoolExecutor(trial.callers) as pool:
-            statuses = Counter(pool.map(lambda client: status_of(client, parts), clients))
+        statuses = Counter()
+        for _ in range(trial.rounds):
+            stack.close()
+            clients = [stack.enter_context(gateway.socket()) for _ in range(trial.callers)]
+            with ThreadPoolExecutor(trial.callers) as pool:
+                statuses.update(pool.map(lambda client: status_of(client, parts), clients))
         wait_until_idle(gateway)
         cpu_s, grown_bytes = cpu_s_of(pid) - before_s, peak_bytes_of(pid) - before_bytes
         print(f"\n{trial.limit}, {trial.name}: {dict(statuses)}, {cpu_s:.2f} s in all, {grown_bytes // MIB} MiB")
         assert statuses.keys() <= trial.statuses and statuses.keys() != {503}
         assert grown_bytes < trial.budget + SPARE_BYTES
-        assert cpu_s / trial.callers < REFUSAL_CPU_S_MAX
+        assert cpu_s / statuses.total() < REFUSAL_CPU_S_MAX
