@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 import subprocess
+import time
 from contextlib import suppress
 from functools import partial
 
@@ -12,7 +13,6 @@ import redis
 
 import raftkv
 from raftkv.daemons.shardkv.disk_reserve import FLOOR_BYTES
-from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from tests.nodes.cluster import NodeCluster, loopback_addresses, start, supervised
 from tests.ports import free_port
 from tests.waiting import wait_until
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.release, pytest.mark.cluster, pytest.mark.skipif(os.ge
 
 KEYS = [b"big/%03d" % number for number in range(150)]
 VALUE = random.Random(1).randbytes((1 << 20) - 1_000)
-REFUSED = {"large writes": 1, "pops": 2, "writes that add data": 3}
+REFUSED = ["large writes", "pops", "writes that add data"]
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def writers(kv, gateway):
         pipelined("SET", ""),
         lambda key: gateway.sunionstore(key, "set"),
         lambda key: kv.commit_if({}, {key: None}),
-        lambda key: kv.delete(key, if_version=kv.get(key).version if kv.exists(key) else 0),
+        lambda key: kv.delete(key, if_version=getattr(kv.get(key), "version", 0)),
         pipelined("DEL"),
         kv.delete,
         kv.delete_prefix,
@@ -88,7 +88,8 @@ def test_free_space_stays_above_the_floor(tmp_path, disk, refused, has_rule):
             gateway.sadd("set", "member")
             if has_rule:
                 kv.retain("big/", 3_600)
-            wait_until(lambda: shrink_until(refused, disk, cluster))
+            wait_until(lambda: has_settled(disk))
+            wait_until(lambda: shrink_until(refused, disk, node))
             with raftkv.connect(address, timeout_s=0.02) as hasty:
                 least = shutil.disk_usage(disk).free
                 for write in writers(hasty, gateway):
@@ -96,17 +97,25 @@ def test_free_space_stays_above_the_floor(tmp_path, disk, refused, has_rule):
                         with suppress(raftkv.RaftKVError, redis.RedisError):
                             write(key)
                         least = min(least, shutil.disk_usage(disk).free)
-            print(f"at least {least >> 20} MiB were free")
+            stages = [line.partition("full: ")[2][:80] for line in node.log().splitlines() if "nearly full" in line]
+            print(*stages, f"at least {least >> 20} MiB were free", sep="\n")
             assert least >= FLOOR_BYTES and "is down" not in node.log()
             assert kv.count("big/") > 0 or not has_rule
 
 
-def shrink_until(refused, disk, cluster):
+def has_settled(disk):
+    """Whether the compactions seem to have ended. They move the thresholds, and so the stage."""
+    before = shutil.disk_usage(disk).used >> 20
+    time.sleep(5)
+    return shutil.disk_usage(disk).used >> 20 == before
+
+
+def shrink_until(refused, disk, node):
     """Take 12 MiB, unless the group has reached the stage. Its threshold depends on the replica's size."""
-    status = cluster.run("raftkv-ctl", "status").out.decode()
-    if RESERVED_FOR_DELETIONS in status and refused in status:
+    time.sleep(1)
+    if f"nearly full: {refused}" in node.log():
         return True
     usage = shutil.disk_usage(disk)
-    size = usage.used + min(usage.free - (12 << 20), 500 << 20)
+    size = usage.used + min(usage.free - (12 << 20), 450 << 20)
     subprocess.run(["mount", "-o", f"remount,size={size}", disk], check=True)
     return False
