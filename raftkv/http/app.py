@@ -200,6 +200,7 @@ async def _send_stream(request: Request, stream: Stream, login: Login, send: Sen
         if not has_started:
             raise
         failure = Failure("problem", problem_of(error, is_write=False).details)
+        traceback.clear_frames(error.__traceback__)  # they hold unsent data, and the client may be stalled
         await _send_body(stream.frame(msgspec.json.encode(failure)), send, is_last=False)
         if stream.has_end:
             request.connection.close()
