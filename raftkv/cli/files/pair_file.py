@@ -164,22 +164,22 @@ class PairFile:
     async def _first_part(self) -> FirstPart:
         """Read the first part, and leave what has arrived beyond it in `_rest`."""
         is_streamed = self._stated.form in STREAMED_FORMATS and not (self._is_regular or self._compression)
-        text, size_bytes = await self._read(), FIRST_PART_BYTES
+        text, size_bytes = bytearray(await self._read()), FIRST_PART_BYTES
         while True:
             if is_streamed and (line := _FIRST_LINE.match(text)):
                 size_bytes = line.end()
                 break
             if len(text) > size_bytes:
-                if size_bytes > LINE_BYTES_MAX or is_recognisable(text[:size_bytes], self._stated):
+                if size_bytes > LINE_BYTES_MAX or is_recognisable(bytes(text[:size_bytes]), self._stated):
                     break
                 size_bytes += FIRST_PART_BYTES
             elif self._is_read:
                 break
             else:
                 text += await self._read()
-        self._rest, decoder = text[size_bytes:], self._content.decoder
+        self._rest, decoder = bytes(text[size_bytes:]), self._content.decoder
         assert decoder is not None
-        return FirstPart(text[:size_bytes], self._is_read, decoder.line_end)
+        return FirstPart(bytes(text[:size_bytes]), self._is_read, decoder.line_end)
 
     async def _seekable(self, data: bytes, read: Read) -> IO[bytes]:
         """Return the regular file, or a temporary copy of the pipe, of which `data` has already been read."""

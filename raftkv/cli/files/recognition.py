@@ -250,6 +250,8 @@ def _layout_of(part: FirstPart, stated: Stated, from_line: int) -> Layout:
     rest = part.text[said.end() :] if said else part.text
     separator = stated.separator or (said[1].decode() if said else separator_of(rest, is_whole=part.is_whole))
     if separator is None:
+        if b"\r" in rest.partition(b"\n")[0].rstrip(b"\r"):
+            raise Unreadable("a mix of CR (classic Mac OS) and LF line ends is not supported: save with LF or CRLF")
         raise Unreadable("no field separator found: the file needs at least two columns")
     strips_spaces = has_spaces_after(rest, separator) if stated.strips_spaces is None else stated.strips_spaces
     rows = first_rows(part.text, separator, is_whole=part.is_whole, skips_spaces=strips_spaces)

@@ -221,3 +221,8 @@ def test_json_below_another_line_is_no_table(first: bytes, why: str) -> None:
 
 def test_an_oversized_only_record_is_not_taken_for_an_object_of_members() -> None:
     assert recognise(FirstPart(b'{"key": "k", "value": "vvv', False), Stated()).how.endswith("(jsonl)")
+
+
+def test_mixed_line_ends_are_named_as_the_cause() -> None:
+    with pytest.raises(Unreadable, match="a mix of CR"):
+        read(b'key,value\ra,"two\nlines"\r', named="csv")
