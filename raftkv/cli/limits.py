@@ -430,9 +430,7 @@ _HTTP = (
     Limit("http.limits.HEAD_BYTES_MAX", "size of a request's URL and headers", "the URL and headers are limited to"),
     Limit("http.limits.HEADERS_MAX", "headers per request", "the URL and headers are limited to"),
     Limit("http.limits.TXN_BODY_BYTES_MAX", "size of a JSON body", "the body is larger than"),
-    Limit(
-        "http.limits.BODY_STRINGS_MAX", "names and strings in a JSON body", "the number of names and strings in"
-    ),
+    Limit("http.limits.BODY_STRINGS_MAX", "names and strings in a JSON body", "the number of names and strings in"),
     Limit(
         "http.limits.TXN_READ_BYTES_MAX",
         "data that a transaction reads; each read also counts 128 bytes",

@@ -230,13 +230,17 @@ def _addresses(value: Any) -> tuple[str, ...]:
     return parse_controllers(",".join(texts))
 
 
-SCRUB_INTERVAL_DAYS_MAX = 365
-
-
 def _seconds(value: Any, days_max: int = 1) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float | str):
         raise ValueError(f'{value!r} is not a duration; use seconds, such as 10 or 0.5, or "500ms"')
     return parse_seconds(str(value), days_max=days_max)
+
+
+SCRUB_INTERVAL_DAYS_MAX = 365
+
+
+def _scrub_interval(value: Any) -> float:
+    return _seconds(value, SCRUB_INTERVAL_DAYS_MAX)
 
 
 def parse_output(value: Any) -> str:
@@ -262,7 +266,7 @@ def _number(value: Any) -> int:
 
 
 _TLS_KEYS: dict[str, Callable[[Any], Any]] = dict.fromkeys(TLS_KEYS, _text)
-CLIENT_KEYS = {
+CLIENT_KEYS: dict[str, Callable[[Any], Any]] = {
     "controllers": _addresses,
     "timeout": _seconds,
     "output": parse_output,
@@ -272,7 +276,7 @@ CLIENT_KEYS = {
 }
 _TABLE_KEYS = {**CLIENT_KEYS, "protected": _boolean}
 """The keys of a context and of the top of the file. No option or variable can turn `protected` off."""
-DAEMON_KEYS = {
+DAEMON_KEYS: dict[str, Callable[[Any], Any]] = {
     "controllers": _addresses,
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),
     **dict.fromkeys(("cache_bytes", "move_bytes_per_s", "watch_history_bytes"), _number),
@@ -280,7 +284,7 @@ DAEMON_KEYS = {
     **dict.fromkeys(("notify_keyspace_events", "redis_mode", "redis_errors", "auth", "audit_log", "zone"), _text),
     **dict.fromkeys(("listen", "advertise", "metrics_listen", "redis_listen", "data_dir"), _text),
     **dict.fromkeys(("election_timeout", "heartbeat_interval", "slow_threshold"), _seconds),
-    "scrub_interval": lambda value: _seconds(value, SCRUB_INTERVAL_DAYS_MAX),
+    "scrub_interval": _scrub_interval,
     **dict.fromkeys(("scrub_bytes_per_s", "max_replicas"), _number),
     "redis_timeout": _seconds,
     "replace_previous": _boolean,

@@ -18,11 +18,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.cli.files.nested import NESTING_MAX
-from raftkv.cli.files.records import Record, Unreadable, Unwritable, too_large
+from raftkv.cli.files.records import Record, Unreadable, Unwritable, check_keys, too_large
 from raftkv.cli.lines import CHUNK_BYTES
 from raftkv.cli.output.forms import printable
 from raftkv.cli.output.results import count
-from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 LINKED_ENTRIES_MAX = 20_000
@@ -113,8 +112,7 @@ class Directory:
                 self.known.append(files[-1].read(0))
             else:
                 self.size_bytes += status.st_size
-            if len(files) - len(self.known) > self._keys_max:
-                raise TooLarge("the number of the transaction's keys", int(self._keys_max))
+            check_keys(len(files) - len(self.known), self._keys_max)
         self._check_links(files)
         self._files.extend(sorted(files))
         skipped = f"; skipped {' and '.join(sorted(self._skipped))}" if self._skipped else ""

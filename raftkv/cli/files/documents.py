@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from raftkv.cli.files.env import read_env
 from raftkv.cli.files.nested import read_toml, read_yaml
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import Record, Unreadable, check_keys
 
 DOCUMENT_BYTES_MAX = 4 << 20
 
@@ -33,6 +34,7 @@ class DocumentRecords:
 
     def __init__(self, form: str) -> None:
         self.line = 0
+        self.keys_max = math.inf
         self._form = form
         self._text = bytearray()
 
@@ -44,8 +46,13 @@ class DocumentRecords:
 
     def end(self) -> Iterator[Record]:
         text = self._text.decode("utf-8", "surrogateescape").replace("\r\n", "\n")
+        records, keys = [], set()
         try:
-            return iter(list(_READERS[self._form](text)))
+            for record in _READERS[self._form](text):
+                records.append(record)
+                keys.add(record.key)
+                check_keys(len(keys), self.keys_max)
+            return iter(records)
         except Unreadable as error:
             raise Unreadable(f"{error}{_pasting_hint(text, error.line)}", error.line) from None
         except UnicodeError:

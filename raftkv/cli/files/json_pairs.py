@@ -376,6 +376,8 @@ class JsonRecords:
 
 
 def _key_in(found: dict[str, Any], text: str, name: str) -> bytes:
+    if type(found[name]) is str:  # its text isn't needed, which takes a second parse
+        return _encoded(found[name], f'"{name}"')
     key = _bytes_of(found[name], dict(_members(text))[name], f'"{name}"', is_key=True)
     assert key is not None
     return key

@@ -7,6 +7,7 @@ The first part depends only on the content, never on how fast a pipe delivers it
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import stat
@@ -43,6 +44,8 @@ class PairFile:
     """
 
     database = None
+    keys_max = math.inf
+    """A configuration file with more keys raises TooLarge before all of it is parsed."""
     has_distinct_keys = False
     _file: IO[bytes]
     _content: Content
@@ -98,6 +101,8 @@ class PairFile:
         self._reader, self.how, self.has_known_end = recognise(part, self._stated, self._from_line, named)
         if isinstance(self._reader, ExportRecords) and (self._is_regular or self._compression):
             await self._check_framing()
+        if isinstance(self._reader, DocumentRecords):
+            self._reader.keys_max = self.keys_max
         text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :] + self._rest
         try:
             self._first = list(self._records(text))

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from raftkv.cli.output.forms import printable
 from raftkv.cli.words import show_word
 from raftkv.machines.collections.operations import STREAM
+from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 EXPIRES = "expires_unix_ms"
@@ -124,6 +125,12 @@ class Unwritable(Exception):
 
 def too_large(what: str, size_bytes: int = 0, limit: int = VALUE_BYTES_MAX) -> str:
     return f"{what} is larger than {limit:,} bytes" + (f" (it has {size_bytes:,})" if size_bytes else "")
+
+
+def check_keys(number: int, keys_max: float) -> None:
+    """Raise TooLarge if a source has more keys than the transaction that is to write it."""
+    if number > keys_max:
+        raise TooLarge("the number of the transaction's keys", int(keys_max))
 
 
 def pair_record(name: str, text: str, line: int) -> Record:

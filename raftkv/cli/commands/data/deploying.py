@@ -105,8 +105,15 @@ async def _load(session: Session, call: Call) -> SortedSource:
         raise UsageError("Import takes --prune or --skip-refused, not both: --prune would delete the skipped keys")
     if "from_line" in call.options:
         raise UsageError("Import takes --from-line only without --atomic and --prune, which need the whole source")
+
+    async def check(part: SortedSource) -> None:
+        """A large source fits if little of it differs, which only the cluster can tell."""
+        await session.kv(call.options).run_transaction(lambda txn: _changes(txn, part, prunes=False))
+
     try:
-        source = await SortedSource.load(session, call, call.words[0], prefix)
+        source = await SortedSource.load(
+            session, call, call.words[0], prefix, check if call.options.get("atomic") else None
+        )
     except TooLarge as error:
         raise _too_large(call, error) from None
     if prunes and not source.pairs:
@@ -153,14 +160,7 @@ async def _planned(session: Session, call: Call) -> AsyncIterator[Difference]:
 
 async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Difference]:
     async def body(txn: Transaction) -> list[Difference]:
-        stored = Side(source.prefix, _read(txn, source, _prunes(call)), collections_of(txn))
-        differences, size_bytes = [], 0
-        async with aclosing(source.differences(stored)) as found:
-            async for each in found:
-                differences.append(each)
-                size_bytes += _measured(source.prefix + each.name, each.new)[0]
-                if size_bytes > TXN_BYTES_MAX:
-                    raise TooLarge("the transaction", TXN_BYTES_MAX)
+        differences = await _changes(txn, source, prunes=_prunes(call))
         dry_run, changed = bool(call.options.get("dry_run")), [each for each in differences if each.change == CHANGED]
         if changed and not dry_run and not _may_replace(call):
             raise _exists(call, source.prefix + changed[0].name, "nothing was stored")
@@ -171,6 +171,19 @@ async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Di
         return await session.kv(call.options).run_transaction(body)
     except TooLarge as error:
         raise _too_large(call, error) from None
+
+
+async def _changes(txn: Transaction, source: SortedSource, *, prunes: bool) -> list[Difference]:
+    """Return what `txn` has to write. Raise TooLarge as soon as that is too much."""
+    stored = Side(source.prefix, _read(txn, source, prunes), collections_of(txn))
+    differences, size_bytes = [], 0
+    async with aclosing(source.differences(stored)) as found:
+        async for each in found:
+            differences.append(each)
+            size_bytes += _measured(source.prefix + each.name, each.new)[0]
+            if size_bytes > TXN_BYTES_MAX:
+                raise TooLarge("the transaction", TXN_BYTES_MAX)
+    return differences
 
 
 def _too_large(call: Call, error: TooLarge) -> LocalFailure:

@@ -7,7 +7,7 @@ SQLite database, which spills to disk.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,7 +20,7 @@ from raftkv.cli.commands.data.exporting import expiry_in_files
 from raftkv.cli.commands.data.sources import Renaming, keys_max, opened, unreadable
 from raftkv.cli.commands.databases import database_prefix
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.files.records import Part, Record, Unreadable
+from raftkv.cli.files.records import Part, Record, Unreadable, check_keys
 from raftkv.cli.files.remarks import Remarks
 from raftkv.cli.output.differences import Difference
 from raftkv.cli.words import show_word
@@ -29,7 +29,6 @@ from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.values import Collection, ExpiringValue, Value
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.machines.collections.operations import HASH, SET, SORTED_SET, STREAM
-from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.levels import DATABASES_PREFIX
 
 if TYPE_CHECKING:
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
 
 CACHE_KIB = 32 * 1024
 ROWS_PER_STEP = 5_000
+CHECKED_BYTES = 12 << 20
 
 
 class _Chunks:
@@ -91,7 +91,7 @@ class SortedSource:
         self._redis_database: int | None = None
         self._typed_prefix = prefix.removeprefix(database_prefix(call))
         self._are_all_doubled = bool(self._typed_prefix) and not call.options.get("strip_prefix")
-        self._first_chunk = self._last_chunk = 0
+        self._size_bytes = self._first_chunk = self._last_chunk = 0
         self._database = sqlite3.connect("")
         self._database.executescript(
             f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};"
@@ -100,12 +100,20 @@ class SortedSource:
         )
 
     @classmethod
-    async def load(cls, session: Session, call: Call, name: bytes, prefix: bytes) -> SortedSource:
+    async def load(
+        cls,
+        session: Session,
+        call: Call,
+        name: bytes,
+        prefix: bytes,
+        check: Callable[[SortedSource], Awaitable[object]] | None = None,
+    ) -> SortedSource:
         """Read the file or directory `name`. Raise LocalFailure or UsageError unless all of it can be read.
 
-        With --atomic, raise TooLarge as soon as it has too many keys.
+        With --atomic, raise TooLarge as soon as it has too many keys. `check` may refuse what has been read so far:
+        it is called at CHECKED_BYTES, and whenever the size has doubled.
         """
-        source, renaming = cls(call, prefix), Renaming(call, prefix)
+        source, renaming, checked_bytes = cls(call, prefix), Renaming(call, prefix), CHECKED_BYTES
         try:
             async with opened(session, call, name) as (file, remarks):
                 source.remarks, source._redis_database = remarks, file.database
@@ -116,6 +124,9 @@ class SortedSource:
                 while (records := await file.more()) is not None:
                     with source._on_disk():
                         source._add(source._rows(renaming.to_store(records, remarks)))
+                    if check is not None and source._size_bytes > checked_bytes:
+                        checked_bytes = 2 * source._size_bytes
+                        await check(source)
             source.pairs = source._count()
             if source.pairs and source._are_all_doubled and file.is_resumable:  # others can't be exports
                 shown = show_word(source._typed_prefix)
@@ -138,8 +149,8 @@ class SortedSource:
         while self._database.executemany(
             "REPLACE INTO pairs VALUES (?, ?, ?, ?)", islice(rows, ROWS_PER_STEP)
         ).rowcount:
-            if self._database.total_changes > most and self._count() > most:
-                raise TooLarge("the number of the transaction's keys", int(most))
+            if self._database.total_changes > most:
+                check_keys(self._count(), most)
 
     def _count(self) -> int:
         return int(self._database.execute("SELECT count(*) FROM pairs").fetchone()[0])
@@ -151,6 +162,7 @@ class SortedSource:
             if not record.key.startswith(self.prefix):
                 raise Unreadable(f"{record.place}: a prefix is compared in one database only: end the URL with /DB")
             self._are_all_doubled &= record.key.startswith(self._typed_prefix, len(self.prefix))
+            self._size_bytes += record.size_bytes
             key, value, part = record.key, record.value, record.part
             if part is None:
                 yield _Row(key, value, record.expires_ms, 0)

@@ -119,7 +119,9 @@ def _source(call: Call, name: bytes, descriptor: int) -> PairFile | Directory:
     options = call.options
     if name == b"-" or not stat.S_ISDIR(os.fstat(descriptor).st_mode):
         _refuse_hidden(call)
-        return PairFile(descriptor, _stated(call), options.get("from_line", 1), None if name == b"-" else name)
+        file = PairFile(descriptor, _stated(call), options.get("from_line", 1), None if name == b"-" else name)
+        file.keys_max = keys_max(call)
+        return file
     _refuse_file_options(call, "a directory's files are read unchanged")
     return Directory(name, options.get("hidden"), keys_max(call))
 

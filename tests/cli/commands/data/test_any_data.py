@@ -85,3 +85,13 @@ def test_no_command_sends_control_characters_to_a_terminal(cli):  # noqa: F811
         shown = re.sub(r"\x1b\[[0-9;]*m|[\t\r\n\0]", "", program.read().decode())
         program.close()
         assert shown and shown.isprintable() and "unknown option" not in shown, (command, shown)
+
+
+def test_an_atomic_import_is_limited_by_its_changes(cli):  # noqa: F811
+    large = [{"key": f"k{number}", "value": "v" * 1_000_000} for number in range(14)]
+    write("in.jsonl", *large, "never read")
+    assert "the transaction is larger" in cli("import in.jsonl --atomic")[2]
+    write("in.jsonl", *large)
+    assert cli("import in.jsonl")[0] == 0
+    write("in.jsonl", *large, {"key": "new", "value": "v"})
+    assert "1 new, 0 replaced, 0 deleted, 14 unchanged" in cli("import in.jsonl --atomic")[2]

@@ -20,6 +20,7 @@ import pytest
 import redis
 
 from raftkv.cli import limits
+from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from tests.cli.clusters import BIN
 from tests.system.resp import redis_server
 from tests.waiting import HANG_S
@@ -29,11 +30,12 @@ CPU_S_MAX = 2
 REFERENCE_S = 0.3
 """The CPU time of the loop in `slowness` on a 2 GHz Xeon."""
 LIMITS = {
-    limit.constant.rpartition(".")[2]: limit
-    for table in ("Data", "Transactions", "Import")
-    for limit in limits.SECTIONS[table]
+    **{limit.constant.rpartition(".")[2]: int(limits.number(limit)) for limit in limits.SECTIONS["Import"]},
+    "KEY_BYTES_MAX": KEY_BYTES_MAX,
+    "VALUE_BYTES_MAX": VALUE_BYTES_MAX,
+    "TXN_KEYS_MAX": TXN_KEYS_MAX,
+    "TXN_BYTES_MAX": TXN_BYTES_MAX,
 }
-ALSO_IMPORTS = {"KEY_BYTES_MAX", "VALUE_BYTES_MAX", "TXN_KEYS_MAX", "TXN_BYTES_MAX"}
 
 # A child inherits the peak memory of the process that starts it, so a small one measures it.
 MEASURE = """
@@ -177,8 +179,7 @@ def trials():
 
 
 def test_every_limit_has_a_trial():
-    tabled = {limit.constant.rpartition(".")[2] for limit in limits.SECTIONS["Import"]}
-    assert {trial.limit for trial in trials()} == tabled | ALSO_IMPORTS
+    assert {trial.limit for trial in trials()} == LIMITS.keys()
 
 
 def slowness() -> float:
@@ -191,7 +192,7 @@ def slowness() -> float:
 @pytest.mark.parametrize("trial", list(trials()), ids=lambda trial: f"{trial.limit}-{trial.name}")
 def test_refusal_is_cheap(trial, raftkv_cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    source = trial.source(10 * int(limits.number(LIMITS[trial.limit])))
+    source = trial.source(10 * LIMITS[trial.limit])
     with ExitStack() as stack:
         if trial.name == "redis":
             port = stack.enter_context(redis_server(tmp_path))
