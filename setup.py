@@ -48,7 +48,7 @@ MODULES = (
     "daemons/shardkv/lookups", "daemons/shardkv/serving", "daemons/shardkv/writes", "daemons/shardkv/reads",
     "daemons/shardkv/migration/exports", "daemons/shardkv/watches/requests", "daemons/shardkv/watches/starts",
     "daemons/shardkv/watches/polls", "daemons/shardkv/watches/parked_polls", "daemons/shardkv/watches/progress",
-    "daemons/shardkv/journals", "daemons/shardkv/entry_budget", "daemons/replica/turns",
+    "daemons/shardkv/journals", "daemons/shardkv/entry_budget", "daemons/shardkv/effects", "daemons/replica/turns",
     "daemons/shardkv/slice_queue", "daemons/coordinator/broadcasts", "daemons/coordinator/locations",
     "daemons/coordinator/open_transactions", "daemons/coordinator/voting", "daemons/coordinator/two_phase_commit",
     "daemons/coordinator/outages", "daemons/coordinator/commit_gate", "daemons/failpoints", "daemons/group_calls",

@@ -79,11 +79,17 @@ def no_budget(patch: pytest.MonkeyPatch) -> None:
 
 
 def batches_not_split(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(kv, "in_halves", lambda store, records: store(records))
+    async def whole(store: Any, records: Any) -> None:
+        await store(records)
+
+    patch.setattr(kv, "in_halves", whole)
 
 
 def values_dropped(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Journals, "keeps_values", property(lambda self: self.kept_bytes < self.entry_bytes_max // 2))
+    def keeps_values(self: Journals) -> bool:
+        return self.kept_bytes < self.entry_bytes_max // 2
+
+    patch.setattr(Journals, "keeps_values", property(keeps_values))
 
 
 def transactions_cut_by_time(patch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@
     writes          submits clients' writes to the log
     disk_reserve    refuses writes and pops before the disks are full
     disk_demands    classifies commands for that
+    effects         what each command may do to the data
     slice_queue     paces the slices of prefix deletions
     reads           answers reads after a read barrier
     lookups         answers scans and other reads from the applied state

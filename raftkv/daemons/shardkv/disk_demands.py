@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from raftkv.daemons.shardkv.effects import EDIT, EFFECTS, Change, Effect, changes_of
 from raftkv.machines.collections import operations as ops
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.commands import keys
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.transactions import WithParts
-from raftkv.machines.group.effects import EDIT, EFFECTS, Change, Effect, changes_of
 from raftkv.machines.group.journals import is_retained
 from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.slices import plan_slice

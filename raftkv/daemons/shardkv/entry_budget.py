@@ -18,11 +18,11 @@ import sys
 from typing import Final, cast, final
 
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.effects import EFFECTS, Change, Effect, changes_in, changes_of
 from raftkv.daemons.shardkv.journals import EntryClock
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import EXTEND, Clear, PrefixWrite
 from raftkv.machines.commands.transactions import TxnDecide
-from raftkv.machines.group.effects import EFFECTS, Change, Effect, changes_in, changes_of
 from raftkv.machines.group.journals import is_retained
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.kv import KvMachine

@@ -10,7 +10,6 @@ Keys:
                    store collections in rows, and execute writes to them
     receipts       the elements that blocking pops have taken, and large replies
     read_plans     predicts what commands and requests will read, for prefetching
-    effects        what each command may do to the data, for the leader's limits
     delete_marks   the versions of recently deleted keys, for Redis' WATCH
     key_samples    counts requests by key, while an operator samples them
     history        the recent changes, in memory; watch_reads answers watchers' polls from them

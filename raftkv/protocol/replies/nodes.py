@@ -300,7 +300,7 @@ class NodeSummary(NamedTuple):
 class GroupSummary(NamedTuple):
     """`healthy` counts the voters that the leader hears and that aren't damaged or failing; 0 without a leader.
 
-    `refusal` says why the group refuses writes that add data.
+    `refusal` says why the group refuses some writes.
     """
 
     id: GroupId

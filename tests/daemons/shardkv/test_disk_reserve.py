@@ -7,6 +7,7 @@ import pytest
 
 from raftkv.daemons.shardkv import disk_demands, disk_reserve
 from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, Space, Stage, fullest_needed
+from raftkv.daemons.shardkv.effects import EFFECTS, Effect
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.collections import operations as op
 from raftkv.machines.commands.keys import (
@@ -19,7 +20,6 @@ from raftkv.machines.commands.keys import (
     Retain,
 )
 from raftkv.machines.commands.transactions import TxnLock
-from raftkv.machines.group.effects import EFFECTS, Effect
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.replies.migration import DiskRoom

@@ -127,7 +127,7 @@ def cells_of(node: NodeSummary) -> dict[str, str]:
 
 
 def refusals(overview: Overview) -> list[str]:
-    return [f"{each.id} refuses writes that add data: {each.refusal}" for each in overview.groups if each.refusal]
+    return [f"{each.id} refuses some writes: {each.refusal}" for each in overview.groups if each.refusal]
 
 
 def troubles(node: NodeSummary) -> list[str]:
