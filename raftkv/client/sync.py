@@ -544,7 +544,10 @@ class SyncRaftKV:
         return self._runner.run(self._kv.resolve_txn(txid))
 
     def close(self) -> None:
-        """Close the connections; the object can no longer be used. Requests in progress in other threads fail."""
+        """Close the connections; the object can no longer be used. Requests in progress in other threads fail.
+
+        If an aborted transaction's locks couldn't be released yet, first keep trying for up to 5 s.
+        """
         try:
             self._runner.close()
         finally:

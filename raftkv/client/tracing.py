@@ -5,6 +5,7 @@ This module is imported only if `is_tracing()`. A span never has a value, nor an
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from raftkv import __version__
 from raftkv.client.rpc.calls import report
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import RaftKVError, show
+from raftkv.protocol.runtime.signal_errors import reraise_signal_error
 
 SCHEMA_URL = "https://opentelemetry.io/schemas/1.33.0"
 """The version in which the conventions for databases became stable."""
@@ -27,6 +29,17 @@ _INSIDE_CALL = context.create_key("inside a raftkv call")
 """Set while a traced call runs. The calls that implement it, and its background tasks, get no spans of their own."""
 _SKIPPING_KEYS = (_INSIDE_CALL, "suppress_instrumentation", getattr(context, "_SUPPRESS_INSTRUMENTATION_KEY", ""))
 """The SDK sets the private key around its exporters. `suppress_instrumentation()` sets the plain name as well."""
+
+
+def _pass_time_limits(record: logging.LogRecord) -> bool:
+    """OpenTelemetry logs and discards any exception while it detaches a context or runs a span processor."""
+    if record.exc_info:
+        reraise_signal_error()
+    return True
+
+
+for _name in ("opentelemetry.context", "opentelemetry.sdk.trace", "opentelemetry.sdk.trace.export"):
+    logging.getLogger(_name).addFilter(_pass_time_limits)
 
 
 class Client(Protocol):

@@ -41,3 +41,20 @@ def interrupt_caller(kv: SyncRaftKV) -> None:
     """In the client's loop: press Ctrl-C, and go on once the main thread has cancelled its request."""
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
     wait_until(lambda: kv._runner._inbox)
+
+
+class TimeLimit(Exception):
+    """What a job's signal handler raises."""
+
+
+def raise_time_limit() -> None:
+    """Have a signal handler raise TimeLimit here."""
+
+    def handler(number: int, frame: object) -> None:
+        raise TimeLimit
+
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        signal.raise_signal(signal.SIGUSR1)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)

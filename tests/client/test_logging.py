@@ -4,12 +4,15 @@ import logging
 import subprocess
 import sys
 import threading
+from contextlib import nullcontext
+from logging.handlers import MemoryHandler
 
 import pytest
 
 import raftkv
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import apply_and_reset, first, key_of, on_verb, reset
+from tests.client.interrupts import TimeLimit, raise_time_limit
 from tests.waiting import HANG_S
 
 KEY, VALUE = key_of(1), "s3cret value"
@@ -101,3 +104,26 @@ print(*[name for name in sys.modules if "opentelemetry" in name or "tracing" in 
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=HANG_S)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, b"", b"")
+
+
+@pytest.mark.usefixtures("path", "records")
+@pytest.mark.parametrize("is_buffered", [False, True])
+@pytest.mark.parametrize("raises_exceptions", [False, True])
+def test_time_limit_during_a_log_handler_reaches_the_caller(
+    served, monkeypatch, capsys, raises_exceptions, is_buffered
+):
+    class Stream:
+        def write(self, text):
+            raise_time_limit() if is_late else 1 / 0
+
+    handler = logging.StreamHandler(Stream())
+    handlers = [MemoryHandler(1, target=handler) if is_buffered else handler]
+    monkeypatch.setattr(logging, "raiseExceptions", raises_exceptions)
+    with raftkv.connect(served.cluster.addresses) as kv:
+        kv.put(KEY, "")
+        monkeypatch.setattr(logging.getLogger("raftkv"), "handlers", handlers)
+        for is_late in (True, False):
+            served.cluster.leaders[1].rules.append(first(1, on_verb(Verb.READ, reset)))
+            with pytest.raises(TimeLimit) if is_late else nullcontext():
+                kv.get(KEY)
+            assert ("Logging error" in capsys.readouterr().err) == (raises_exceptions and not is_late)

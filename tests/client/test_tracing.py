@@ -16,6 +16,7 @@ import raftkv
 from raftkv.client.rpc.cluster import is_tracing
 from tests.client.clients import blocking, kv  # noqa: F401
 from tests.client.fakes import drop
+from tests.client.interrupts import TimeLimit, raise_time_limit
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
@@ -258,3 +259,17 @@ def test_the_environment_turns_spans_off(raftkv_cluster, spans, monkeypatch, var
     with application_span("request"):
         make_every_kind_of_call()
     assert (spans.tree() == "request") == is_off
+
+
+@pytest.mark.parametrize("step", ["export", "detach"])
+def test_time_limit_inside_opentelemetry_reaches_the_caller(blocking, spans, monkeypatch, step):
+    owner = spans if step == "export" else context._RUNTIME_CONTEXT
+    real = getattr(owner, step)
+
+    def interrupted(argument):
+        real(argument)
+        raise_time_limit()
+
+    with monkeypatch.context() as patch, pytest.raises(TimeLimit):
+        patch.setattr(owner, step, interrupted)
+        blocking.get("k")

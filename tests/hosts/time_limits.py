@@ -142,6 +142,17 @@ class Calls:
         with self._kv.watch(key=self._fresh()):  # or the call first polls for the thread's exit, for a varying time
             self._kv._runner.run(warn())
 
+    def names_and_copies(self):
+        key = self._fresh()
+        assert len(list(self._kv.with_timeout(HANG_S).ls(self._prefix + "many/"))) == len(self._keys)
+        self._kv.put(key, "v")
+        self._kv.copy(key, key + "/copy")
+        self._kv.move(key, key + "/moved")
+
+    def snapshot(self):
+        with self._kv.snapshot() as snapshot:
+            assert len(list(snapshot.scan(self._prefix + "many/"))) == len(self._keys)
+
     def administration(self):
         self._controllers.query()
         self._controllers.status()
@@ -218,7 +229,10 @@ def main(addresses, mode, count="0"):
     for name in names:  # imports all modules
         trial.run(name, int, int)
     gc.disable()  # Python discards an exception that interrupts a finalizer, whichever library it belongs to
-    logging.disable()  # so does `logging`, while it creates or emits a record
+    record = logging.makeLogRecord({"name": "raftkv.client", "levelno": logging.WARNING})
+    logging.setLogRecordFactory(lambda *_: record)  # so does the constructor of a log record
+    logging.basicConfig(filename=os.devnull)
+    logging.root.handlers[0].lock = None  # an exception can leave it held, which would block the bystander
 
     def bystander():
         while not done.wait(0.02):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import _socket
 import asyncio
-import contextlib
 import selectors
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections import deque
@@ -68,7 +67,7 @@ class IsolatedLoop(BaseSelectorEventLoop):
         """Close the parent's loop and its tasks in a forked child, without asyncio's warnings."""
         for task in asyncio.all_tasks(self):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
-            with contextlib.suppress(BaseException):  # it may await something while it is closed
+            with Suppress(BaseException):  # it may await something while it is closed
                 if coroutine := task.get_coro():
                     coroutine.close()
         if not self.is_running():  # else its thread exists only in the parent

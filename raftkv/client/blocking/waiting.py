@@ -77,7 +77,7 @@ class _Waiter:
         self._lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
 
     def wake(self) -> None:
-        with contextlib.suppress(RuntimeError):  # it was woken already
+        with Suppress(RuntimeError):  # it was woken already
             self._lock.release()
 
     def close(self) -> None:

@@ -38,7 +38,7 @@ from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
 from raftkv.protocol.messages import decode_reply
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
-from raftkv.protocol.runtime.signal_errors import Suppress
+from raftkv.protocol.runtime.signal_errors import Suppress, reraise_signal_error
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.dialing import os_reason
 
@@ -62,7 +62,31 @@ def _emit(created_s: float, level: int, message: str, arguments: tuple[str | int
     if _logger.isEnabledFor(level):
         record = _logger.makeRecord(_logger.name, level, "raftkv", 0, message, arguments, None)
         record.created, record.msecs = created_s, created_s % 1 * 1000
+        logger: logging.Logger | None = _logger
+        while logger is not None:
+            for handler in logger.handlers:
+                _HandleError.install(handler)
+            logger = logger.parent
         _logger.handle(record)
+
+
+class _HandleError:
+    """Wraps a log handler's `handleError`, which would discard a job's time limit during one of our records."""
+
+    def __init__(self, handler: logging.Handler) -> None:
+        self._wrapped = handler.handleError
+
+    @classmethod
+    def install(cls, handler: object) -> None:
+        if isinstance(handler, logging.Handler):
+            if not isinstance(handler.handleError, cls):
+                handler.handleError = cls(handler)  # type: ignore[method-assign]
+            cls.install(getattr(handler, "target", None))  # of a MemoryHandler
+
+    def __call__(self, record: logging.LogRecord) -> None:
+        if _is_reporting.get():
+            reraise_signal_error()
+        self._wrapped(record)
 
 
 def report(action: Callable[[], object]) -> None:

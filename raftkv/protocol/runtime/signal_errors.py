@@ -7,6 +7,7 @@ that runs there must not mistake it for a failure of its own. One-shot commands 
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
+import sys
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
@@ -25,6 +26,12 @@ def is_from_signal_handler(error: BaseException) -> bool:
                     return True
         entry = entry.tb_next
     return False
+
+
+def reraise_signal_error() -> None:
+    """Raise the exception that is being handled, if a signal handler has raised it."""
+    if (error := sys.exception()) is not None and is_from_signal_handler(error):
+        raise error
 
 
 class Suppress:
