@@ -73,26 +73,26 @@ _KNOWN_DEFECTS = """\
 
 - **Declaring a group lost can abort a committed transaction.** If no disk of the group survives,
   [`raftkv-ctl leave GID --lost`](../operating/groups.md#lost-groups) may abort a cross-group transaction whose client
-  was told that it had committed. The command lists the transactions at risk before you confirm.
+  was told that it had committed, because [the groups' votes](../decisions/0021-votes-are-the-commit.md) are the only
+  durable record of a commit. The command lists the transactions at risk before you confirm.
 - **Lost controllers can't be rebuilt in place.** No data is lost, but you have to
   [move it to a new cluster](../operating/recovery.md#the-controllers).
-- **A large backlog can stop the scheduler of RQ or huey.** The scheduler's command exceeds a limit, so no scheduled job
-  runs until you [shrink the backlog](../using/collections.md#backlogs). An alert reports the refused commands.
+- **A large backlog can stop the scheduler of RQ or huey.** These libraries move the backlog in one atomic command,
+  which exceeds a limit that keeps a request from causing an election. No scheduled job runs until you
+  [shrink the backlog](../using/collections.md#backlogs). An alert reports the refused commands.
 - **Reading a range with millions of deleted keys blocks a daemon** while it skips them. This happens on every such read
   until compaction has removed the [deleted keys](../using/python.md#large-deletions).
-- **A job can overrun its soft time limit.** If the limit's exception is raised while the SDK is logging, Python may
-  discard it. Set a [hard time limit](../using/python.md#time-limits) too.
 - **One unreachable daemon disconnects all Pub/Sub subscribers**, because they
-  [may have missed a message](../using/redis.md#pubsub). They are disconnected again when that daemon returns.
+  [may have missed a message](../using/redis.md#pubsub), and Redis' protocol has no other way to report a gap. They
+  are disconnected again when that daemon returns.
 - **Backups in [object storage](../operating/backup.md#object-storage) have three weaknesses:**
   - If another program stores an object with a control character in its name under the backups' prefix, every listing
     fails until you delete that object.
   - Only a successful backup deletes old files, so failed backups can exhaust the bucket's quota.
   - Every restore downloads the whole backup, even if it restores only some keys.
 - **A very large replica does extra disk work.** Once its storage engine has grown to thousands of table files, it
-  [rewrites their list](../decisions/0038-engine-assumptions.md), the MANIFEST, at every flush. A restart ends this.
-- **The Helm chart doesn't work with `kubectl rollout`.**
-  [Change the cluster through Helm](../operating/kubernetes.md#change-the-cluster) instead.
+  [rewrites their list](../decisions/0038-engine-assumptions.md), the MANIFEST, at every flush, because the RocksDB
+  in rocksdict can't raise that file's size limit while it is open. A restart ends this.
 """
 
 NO_ERROR = "*no error:* "

@@ -106,6 +106,15 @@ def test_manifest_limit_leaves_room_beyond_the_live_tables(tmp_path: Path, monke
     assert [manifests_while_adding(b"abc"), manifests_while_adding(b"def")] == [3, 1]
 
 
+def test_rocksdb_cannot_adapt_the_manifest_limit(tmp_path: Path) -> None:
+    """Once it can, `_open_for_writing` is obsolete, and so is the known defect in limits.md."""
+    db = rocksdict.Rdict(str(tmp_path), rocksdict.Options(raw_mode=True))
+    with closing(db), pytest.raises(Exception, match="Could not find option"):
+        db.set_options({"max_manifest_file_size": "1"})
+    options = max(tmp_path.glob("OPTIONS-*")).read_text()
+    assert "max_manifest_file_size" in options and "max_manifest_space_amp_pct" not in options
+
+
 @pytest.mark.parametrize("moment", range(4))
 def test_manifest_that_is_replaced_during_a_check_is_no_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: int
