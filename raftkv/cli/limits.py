@@ -75,7 +75,8 @@ _KNOWN_DEFECTS = """\
   [`raftkv-ctl leave GID --lost`](../operating/groups.md#lost-groups) may abort a cross-group transaction whose client
   was told that it had committed, because [the groups' votes](../decisions/0021-votes-are-the-commit.md) are the only
   durable record of a commit. The command lists the transactions at risk before you confirm.
-- **Lost controllers can't be rebuilt in place.** No data is lost, but you have to
+- **Lost controllers can't be rebuilt in place**, because the groups' migrations and fences depend on the controllers'
+  history of shard maps. No data is lost, but you have to
   [move it to a new cluster](../operating/recovery.md#the-controllers).
 - **A large backlog can stop the scheduler of RQ or huey.** These libraries move the backlog in one atomic command,
   which exceeds a limit that keeps a request from causing an election. No scheduled job runs until you

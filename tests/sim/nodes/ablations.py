@@ -52,7 +52,7 @@ from raftkv.machines.nodes.targets import Targets
 from raftkv.protocol.errors import NotLeader
 from raftkv.protocol.node_records import AssignmentState, Change, GroupState
 from raftkv.protocol.replies.nodes import Fault
-from raftkv.protocol.requests.nodes import NodeReport
+from raftkv.protocol.requests.nodes import DialBack, NodeReport
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.peer_link import PeerLink
 from raftkv.sim.nodes.machine import ChildProcess
@@ -267,7 +267,7 @@ def leader_asks_only_by_name(patch: pytest.MonkeyPatch) -> None:
 
 def followers_dial_only_the_leader(patch: pytest.MonkeyPatch) -> None:
     ask = reachability.Reachability._ask
-    patch.setattr(reachability.Reachability, "_ask", lambda self, member, _: ask(self, member, reachability.DialBack()))
+    patch.setattr(reachability.Reachability, "_ask", lambda self, member, _: ask(self, member, DialBack()))
 
 
 def fullest_disk_stops_writes(patch: pytest.MonkeyPatch) -> None:
