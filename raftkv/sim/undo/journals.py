@@ -95,8 +95,10 @@ class JournalOracle:
         """By group and index: the true Unix time and the cluster time at which a log first had such an entry."""
         self._compared: dict[tuple[ObservedKvMachine, int], tuple[Shard, int]] = {}
         self._kept_bytes: dict[ObservedKvMachine, int] = {}
-        self._decoded: dict[tuple[int, bytes], Record] = {}
-        """By revision and row. Copying and hashing large values after each command would take most of a run's time."""
+        self._records: dict[Record, Record] = {}
+        self._decoded: dict[tuple[int, ObservedKvMachine, bytes], Record] = {}
+        """The applied records, and those of each replica's rows. Equal ones are one object, because comparing large
+        values after each command would take most of a run's time."""
 
     @property
     def now_s(self) -> float:
@@ -123,7 +125,7 @@ class JournalOracle:
         for number, shard in machine.shards.serving.items():
             if number == named or self._compared.get((machine, number)) != (shard, shard.revision):
                 self._compared[machine, number] = shard, shard.revision
-                self._compare(view, shard)
+                self._compare(machine, view, shard)
 
     # ---- the first replica that applies a command
 
@@ -146,6 +148,7 @@ class JournalOracle:
                 key, previous = change.key, next(reversed(self.of_key[change.key]), None)
                 kind = "collection" if change.value is None and change.kind == "put" else change.kind
                 record = _record(kind, key, change.revision, previous, machine.shards.clock_ms(shard))
+                record = self._records.setdefault(record, record)
                 applied = Applied(record, commits[number][-1].pairs.get(key), previous, write, logged_ms)
                 self.of_key[key].append(applied)
                 if write.txid or not record.kind == record.replaced == "collection":  # such a change has no record
@@ -179,7 +182,7 @@ class JournalOracle:
 
     # ---- every replica
 
-    def _compare(self, view: Overlay, shard: Shard) -> None:
+    def _compare(self, machine: ObservedKvMachine, view: Overlay, shard: Shard) -> None:
         base = shard.prefix + KIND_JOURNAL
         rows = {base + key: row for key, row in rows_under(view, base).items()}
         for rule in shard.rules:
@@ -187,11 +190,12 @@ class JournalOracle:
             for row_key in [row_key for row_key in rows if rule.base + rule.cursor <= row_key < rule.end]:
                 header = header_of(row := rows.pop(row_key))
                 revision, _ = POSITION.unpack_from(row_key, len(rule.base))
-                if (revision, row) not in self._decoded:
+                if (revision, machine, row) not in self._decoded:
                     key, value = pair_of(row, header)
                     old = REPLACED[header.was], header.version, value if header.was == WAS_STRING else None
-                    self._decoded[revision, row] = Record(KINDS[header.event], key, revision, *old)
-                found.append(self._decoded[revision, row])
+                    record = Record(KINDS[header.event], key, revision, *old)
+                    self._decoded[revision, machine, row] = self._records.get(record, record)
+                found.append(self._decoded[revision, machine, row])
                 if revision == shard.revision and not txn_of(row, header).voted_us:
                     self._cluster.probes.hit("vote before a rule's confirmation")
             for txid in shard.locks.prepared:
