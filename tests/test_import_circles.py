@@ -29,7 +29,7 @@ KNOW_EACH_OTHER = {
         "sim.cluster", "sim.watch.contenders", "sim.watch.oracle", "sim.watch.resets", "sim.watch.sequences",
         "sim.watch.watchers", "sim.watch.workload", "sim.watch.writers",
         "sim.auth.lock_holders", "sim.integrity", "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
-        "sim.undo.audits", "sim.undo.journals", "sim.undo.workload", "sim.workloads.actions",
+        "sim.undo.audits", "sim.undo.bulk", "sim.undo.journals", "sim.undo.workload", "sim.workloads.actions",
     ),
     "a simulated cluster of nodes has its machines, operator and checkers, which inspect it": (
         "sim.nodes.census", "sim.nodes.cluster", "sim.nodes.convergence", "sim.nodes.invariants", "sim.nodes.machine",

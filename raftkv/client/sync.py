@@ -422,11 +422,12 @@ class SyncRaftKV:
         """Undo the changes of the keys with `prefix` from `since` on, and up to `until`. No transaction is split.
 
         The times are as in `changes`. Raise UndoRefused if one of the keys changed again after `until`, or can't be
-        undone as in `undo`. `skip` leaves such keys alone instead, which can split transactions. `dry_run` only counts.
-        An empty prefix raises BadRequest; `all=True` undoes the changes of all keys.
+        undone as in `undo`, or if a collection may have changed. `skip` leaves such keys alone instead, which can split
+        transactions. `dry_run` only counts. An empty prefix raises BadRequest; `all=True` undoes all keys.
 
-        This is atomic up to 10,000 keys and 8 MiB, and otherwise writes batches. To resume those, repeat the call with
-        the same absolute times: keys that already have their old values are left alone. `progress` is as in `count`.
+        This is atomic up to 10,000 keys and 8 MiB, if it replaces at most 16 MiB, and otherwise writes batches. To
+        resume those, repeat the call with the same absolute times: keys that already have their old values are left
+        alone. `progress` is as in `count`.
         """
         call = partial(self._kv.undo_prefix, prefix, since=since, until=until, skip=skip, with_ttl=with_ttl)
         return self._runner.run(call(all=all, dry_run=dry_run, progress=self._runner.in_caller(progress)))
