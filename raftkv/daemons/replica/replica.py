@@ -280,7 +280,7 @@ class Replica:
 
     def propose_tick(self) -> None:
         """Propose an entry without commands, which only advances group time. Do nothing if this replica can't."""
-        if self.writes.is_holding:
+        if self.writes.is_holding or self.writes.is_waiting:  # a command may be waiting until the whole log is applied
             return
         try:
             self.raft.propose(b"", self.now_ms(), kind=EntryKind.TICK, reserved=True)

@@ -205,7 +205,7 @@ class WriteQueue:
                 count = self._fitting()
             admitted = self.admit(self.commands[:count])
             if admitted == 0:
-                self.is_waiting = True
+                self.is_waiting, self._held_ms = True, self._now_ms()
                 return
             count = 1 if isinstance(admitted, RaftKVError) else admitted
             self._last_count, self._seen = count, 0

@@ -161,3 +161,26 @@ async def test_a_decision_is_never_refused():
     await leader.settle(vote, retain())
     await leader.settle(TxnDecide(vote.txid, True, [0]))
     assert leader.kept() == 5
+
+
+@scenario
+async def test_ticks_do_not_keep_a_command_waiting_for_a_slow_log():
+    leader = await Leader().begin()
+    replica = leader.rig.replica
+    replica.propose_tick()
+    (result,) = await leader.propose(txn(TxnCommit, KEYS))
+    last_index = replica.raft.last_index
+    replica.propose_tick()
+    assert replica.raft.last_index == last_index and not result.done()
+    await leader.settle()
+    assert type(result.result()) is TooLarge
+
+
+@scenario
+async def test_a_wait_in_a_quiet_group_does_not_look_like_a_stalled_log():
+    leader = await Leader().begin()
+    replica = leader.rig.replica
+    replica.writes._proposed_ms = replica.writes._held_ms = replica.now_ms() - 60_000
+    replica.prefetcher.add = lambda *_: None  # the values are on the disk
+    await leader.propose(*deletes())
+    assert 0 < replica.writes.stuck_ms < 1_000, "the gateway would refuse these writes"
