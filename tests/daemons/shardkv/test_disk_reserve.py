@@ -12,6 +12,7 @@ from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.collections import operations as op
 from raftkv.machines.commands.keys import (
     REMOVE,
+    SET_TTL,
     STORE,
     Delete,
     DeleteSlice,
@@ -38,6 +39,7 @@ class Leader(leader_rig.Leader):
         await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
         await self.run(operate(b"huge", [op.SORTED_ADD, 0, *(each for n in range(200) for each in (1.0, b"%d" % n))]))
         await self.run(write(Put, b"r/1", b"v", None))
+        await self.run(write(Put, b"session", bytes(600), None))
 
 
 @pytest.mark.parametrize(
@@ -67,6 +69,8 @@ class Leader(leader_rig.Leader):
         (lambda: run_of(REMOVE), 0),
         (lambda: commit(edit(TRIM)), 0),
         (lambda: write(ExpireIf, b"r/1", None, 60_000), 0),
+        (lambda: write(ExpireIf, b"session", None, 60_000), 128),
+        (lambda: run_of(SET_TTL, key=b"session"), 128),
         (lambda: TxnLock(bytes(16), bytes(16), 0, [b"k"]), 0),
         (lambda: TxnLock(bytes(16), bytes(16), 0, [bytes([n]) * 8_000 for n in range(3)]), 256),
     ],
