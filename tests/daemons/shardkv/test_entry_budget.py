@@ -181,6 +181,6 @@ async def test_a_wait_in_a_quiet_group_does_not_look_like_a_stalled_log():
     leader = await Leader().begin()
     replica = leader.rig.replica
     replica.writes._proposed_ms = replica.writes._held_ms = replica.now_ms() - 60_000
-    replica.prefetcher.add = lambda *_: None  # the values are on the disk
-    await leader.propose(*deletes())
+    replica.propose_tick()
+    await leader.propose(txn(TxnCommit, KEYS))
     assert 0 < replica.writes.stuck_ms < 1_000, "the gateway would refuse these writes"
