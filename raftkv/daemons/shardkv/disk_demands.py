@@ -6,7 +6,7 @@ This runs only on a leader, before a command is logged, so it never affects the 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftkv.daemons.shardkv.effects import EDIT, EFFECTS, Change, Effect, changes_of
@@ -26,8 +26,6 @@ from raftkv.storage.engine import Overlay, StorageEngine
 POPPED_KEYS_MAX: Final = 1_024
 HUGE_SET_MEMBERS: Final = 10_000
 """A single ZADD onto so many members counts as a push even if none was popped, because the consumers may be down."""
-RENEWED_BYTES_MAX: Final = 512
-"""A new TTL writes its value again. Only one as small as a lock's may do that in the reserve."""
 
 _ADDING: Final = frozenset((
     ops.HASH_PUT, ops.HASH_INCR, ops.HASH_INCR_FLOAT, ops.SET_ADD, ops.LIST_PUSH, ops.LIST_SET, ops.LIST_INSERT,
@@ -58,6 +56,8 @@ class Demand:
     fills_journal: bool = False
     """It changes a retained key, so it takes space even if it is a deletion."""
     copied_bytes: int = 0
+    renewed: dict[bytes, int] = field(default_factory=dict)
+    """The keys that get a new TTL, and the sizes that this writes again."""
 
 
 class _Edit(NamedTuple):
@@ -106,7 +106,8 @@ class Demands:
             copies = journals + (change.action in (keys.EXTEND, keys.SET_TTL))
             size_bytes = copies and copies * machine.keyspace.string_bytes(engine, shard, change.key)
             demand.copied_bytes += size_bytes
-            demand.adds_strings |= change.action == keys.SET_TTL and size_bytes > RENEWED_BYTES_MAX
+            if change.action == keys.SET_TTL:
+                demand.renewed[change.key] = len(change.key) + size_bytes
             demand.fills_journal |= journals > 0 and (change.action != EDIT or size_bytes > 0)
             if (size_bytes if isinstance(command, keys.WriteRun) else demand.copied_bytes) > SMALL_WRITE_BYTES:
                 demand.is_bulk = True

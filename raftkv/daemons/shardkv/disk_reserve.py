@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -23,6 +23,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import ExpireIf
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
@@ -48,6 +49,9 @@ WRITE_OVERHEAD_BYTES: Final = 512
 GRACE_S: Final = 3.0
 """The allowance lasts this long after pops have stopped. That for elements lasts longer, while FLOOR_BYTES are free."""
 FLOOR_BYTES: Final = 64 << 20
+RENEWED_BYTES_MAX: Final = 4 << 20
+LEASE_MS_MAX: Final = 300_000
+"""How much of the reserve new TTLs may use. Short ones get as much again, so that sessions can't cost locks theirs."""
 
 ANNOUNCE_S: Final = 1.0
 PAUSE_S: Final = 7.0
@@ -105,6 +109,22 @@ def fullest_needed(known: list[Space], quorum: int) -> Space:
     return sorted(known, key=lambda space: space.spare_bytes(Stage.WRITES))[-quorum:][0]
 
 
+class Renewals:
+    """The keys that have got a new TTL in the reserve. A further one takes no more space than a deletion does."""
+
+    def __init__(self) -> None:
+        self._keys: set[bytes] = set()
+        self._size_bytes = 0
+
+    def admit(self, sizes: dict[bytes, int]) -> bool:
+        size_bytes = self._size_bytes + sum(sizes[key] + WRITE_OVERHEAD_BYTES for key in sizes if key not in self._keys)
+        if size_bytes > RENEWED_BYTES_MAX:
+            return False
+        self._keys.update(sizes)
+        self._size_bytes = size_bytes
+        return True
+
+
 class ReserveState:
     """The part of the disk reserve that outlives a term. Followers keep announced pauses too, for their election."""
 
@@ -118,6 +138,8 @@ class ReserveState:
         """When a daemon that has just started can be sure to have heard of any pause."""
         self.allowed_bytes: Counter[bool] = Counter()
         """How much of the allowance is used, by whether the writes add elements."""
+        self.renewals: defaultdict[bool, Renewals] = defaultdict(Renewals)
+        """By whether the TTLs are short."""
 
     @property
     def pause(self) -> str:
@@ -199,14 +221,14 @@ class DiskReserve:
         demand = self._demands.of(engine, command, size_bytes)
         if self._stage and not demand.is_bulk:
             self._demands.add_copies(engine, command, demand)
-        if text := self._refusal_of(demand, size_bytes + demand.copied_bytes):
+        if text := self._refusal_of(command, demand, size_bytes + demand.copied_bytes):
             advice = f"; {_RETAINED}" if demand.fills_journal else ""
             return None if self._machine.is_repeated(engine, command) else Busy(text + advice)
         if demand.pops and self._now_s() < self._state.informed_s:  # gateways and coordinators retry this error
             return Unavailable("this replica has just started, and doesn't know yet whether other groups have space")
         return None
 
-    def _refusal_of(self, demand: Demand, size_bytes: int) -> str:
+    def _refusal_of(self, command: Command, demand: Demand, size_bytes: int) -> str:
         if demand.is_bulk and self._stage >= Stage.BULK:
             return self._fullest.refusal(Stage.BULK)
         if demand.pops and self._stage >= Stage.POPS:
@@ -218,6 +240,9 @@ class DiskReserve:
             return "" if is_allowed else self._fullest.refusal(Stage.WRITES)
         if demand.fills_journal and self._stage >= Stage.WRITES:
             return self._fullest.refusal(Stage.WRITES)
+        if demand.renewed and self._stage >= Stage.WRITES:
+            is_lease = isinstance(command, ExpireIf) and 0 < command.ttl_ms <= LEASE_MS_MAX
+            return "" if self._state.renewals[is_lease].admit(demand.renewed) else self._fullest.refusal(Stage.WRITES)
         return ""
 
     def _take_allowance(self, adds_elements: bool, size_bytes: int) -> bool:
@@ -274,6 +299,7 @@ class DiskReserve:
         self._choose_stage(before)
         if self._stage < Stage.POPS:
             self._state.allowed_bytes.clear()
+            self._state.renewals.clear()
         elif before < Stage.POPS and self._is_settled:
             self._grace_until_s = self._now_s() + GRACE_S
         self._is_settled = True

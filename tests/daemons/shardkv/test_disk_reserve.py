@@ -39,7 +39,6 @@ class Leader(leader_rig.Leader):
         await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
         await self.run(operate(b"huge", [op.SORTED_ADD, 0, *(each for n in range(200) for each in (1.0, b"%d" % n))]))
         await self.run(write(Put, b"r/1", b"v", None))
-        await self.run(write(Put, b"session", bytes(600), None))
 
 
 @pytest.mark.parametrize(
@@ -69,8 +68,6 @@ class Leader(leader_rig.Leader):
         (lambda: run_of(REMOVE), 0),
         (lambda: commit(edit(TRIM)), 0),
         (lambda: write(ExpireIf, b"r/1", None, 60_000), 0),
-        (lambda: write(ExpireIf, b"session", None, 60_000), 128),
-        (lambda: run_of(SET_TTL, key=b"session"), 128),
         (lambda: TxnLock(bytes(16), bytes(16), 0, [b"k"]), 0),
         (lambda: TxnLock(bytes(16), bytes(16), 0, [bytes([n]) * 8_000 for n in range(3)]), 256),
     ],
@@ -155,6 +152,28 @@ def test_old_values_count_against_the_allowance(monkeypatch):
         await leader.leave_free(100, 0.5)
         refused = [await leader.refuses(write(Put, b"r/%d" % number, b"", None)) for number in range(6)]
         assert refused == [False] * 4 + [True] * 2
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize(
+    "renew", [lambda key: write(ExpireIf, key, None, 3_600_000), lambda key: run_of(SET_TTL, key=key)]
+)
+def test_only_so_many_keys_get_a_new_ttl_in_the_reserve_and_locks_are_still_renewed(monkeypatch, renew):
+    monkeypatch.setattr(disk_reserve, "RENEWED_BYTES_MAX", 5_000)
+    sessions = [b"session/%d" % number for number in range(5)]
+
+    async def scenario():
+        leader = await Leader().start(200)
+        for key in [*sessions, b"lock"]:
+            await leader.run(write(Put, key, bytes(1_000), None))
+        await leader.leave_free(100)
+        for _ in range(5):
+            assert [await leader.refuses(renew(key)) for key in sessions] == [False] * 3 + [True] * 2
+            assert not await leader.refuses(write(ExpireIf, b"lock", None, 10_000))
+        await leader.leave_free(200)
+        await leader.leave_free(100)
+        assert not await leader.refuses(renew(sessions[-1]))
 
     run_virtual(scenario())
 
