@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
 import traceback
 from collections.abc import Awaitable, Callable, Collection
@@ -138,7 +139,7 @@ class _Endpoint:
             request.connection.abort()
         except Exception as error:
             problem = problem_of(error, is_write=request.method not in ("GET", "HEAD"))
-            traceback.clear_frames(error.__traceback__)  # they are in cycles, which only a full collection frees
+            _clear_frames(error)  # they are in cycles, which only a full collection frees
             if b"expect" in request.fields:  # the client may or may not send the body that it has announced
                 problem.headers["connection"] = "close"
             return Response(problem.encode(), problem.status, problem.headers, problems.MEDIA_TYPE)
@@ -151,6 +152,17 @@ class _Endpoint:
         problem = Problem("method_not_allowed", f"{request.method} is not allowed here; use {allowed}")
         problem.headers["allow"] = allowed
         raise problem
+
+
+def _clear_frames(error: Exception) -> None:
+    """Free the variables of the functions that the error has ended. Python tracks only the frames of those.
+
+    Requests share the errors of a poll or a connection, so before Python 3.13, `traceback.clear_frames` would close
+    their suspended coroutines.
+    """
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if gc.is_tracked(frame):
+            frame.clear()
 
 
 @lru_cache(maxsize=64)
@@ -200,7 +212,7 @@ async def _send_stream(request: Request, stream: Stream, login: Login, send: Sen
         if not has_started:
             raise
         failure = Failure("problem", problem_of(error, is_write=False).details)
-        traceback.clear_frames(error.__traceback__)  # they hold unsent data, and the client may be stalled
+        _clear_frames(error)  # they hold unsent data, and the client may be stalled
         await _send_body(stream.frame(msgspec.json.encode(failure)), send, is_last=False)
         if stream.has_end:
             request.connection.close()

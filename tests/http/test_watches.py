@@ -1,13 +1,16 @@
 """Server-Sent Events. test_history.py has a watcher that changes gateways during failures."""
 
+import asyncio
 import json
 from contextlib import ExitStack
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import raftkv
 from raftkv.client.watch.cursors import decode_token, encode_token
-from raftkv.http.exchange import Batches, Quota
+from raftkv.http.app import _send_stream
+from raftkv.http.exchange import Batches, Quota, Stream
 from tests.http.gateway import Gateway
 from tests.waiting import wait_until
 
@@ -133,3 +136,29 @@ def test_long_batches_are_split_between_transactions(gateway, kv):
     with gateway.watch("prefix=%7Bsplit%7D&initial") as events:
         listing = until(events, len(written))
     assert largest(listing) < 65_536 and keys_in(listing) == written
+
+
+def test_a_failed_stream_leaves_others_with_the_same_error_alone():
+    """Watches that share a poll raise one exception object. Its traceback has the frames of them all."""
+    error = raftkv.Denied("revoked")
+
+    async def chunks():
+        yield (b"started",)
+        raise error
+
+    async def serve(stalls):
+        sent = []
+
+        async def send(message):
+            sent.append(message.get("body"))
+            for _ in range(10 * stalls * (b"denied" in message.get("body", b""))):
+                await asyncio.sleep(0)
+
+        await _send_stream(Mock(), Stream("text/plain", chunks(), bytes, has_end=False), AsyncMock(), send)
+        return sent
+
+    async def both():
+        return await asyncio.gather(serve(stalls=True), serve(stalls=False))
+
+    stalled, other = asyncio.run(both())
+    assert stalled == other
