@@ -222,7 +222,7 @@ class Call:
 
     def judge(self, error: RaftKVError, address: str) -> Step:
         """Record a failed attempt. Return the next step, or raise the error that the application gets."""
-        self.last_error = error
+        self.last_error = error.with_traceback(None)  # or a cycle keeps the frame, and with it the later reply
         self.note_tried(address, error)
         if type(error) is NoAnswer:
             self.timed_out_attempts += 1

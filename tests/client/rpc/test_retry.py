@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import weakref
 
 import pytest
 
@@ -202,3 +203,18 @@ def test_a_subrequest_is_a_read_with_the_same_deadline() -> None:
     assert subrequest.deadline == call.deadline
     assert not subrequest.is_write
     assert type(call.judge_final(errors.WrongPeer("x"))) is OutcomeUnknown
+
+
+def test_a_retry_does_not_keep_the_later_reply_alive():
+    """Until a full garbage collection, that took an HTTP gateway with a busy cluster far beyond its limit."""
+    call = Call("get", b"k", is_write=False, now=0.0, timeout_s=1.0, rng=random.Random(1))
+
+    def ask():
+        try:
+            raise errors.Busy("full")
+        except errors.Busy as error:
+            call.judge(error, "h:1")
+        reply = set()
+        return weakref.ref(reply)
+
+    assert ask()() is None
