@@ -34,7 +34,7 @@ Pair = tuple[bytes, bytes, int | None]
 
 def encode_tsv(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
     """Return a pair as a line of the dialect `tsv`, which has no place for its expiry."""
-    return _without_formula(escape_exactly(key)) + b"\t" + _without_formula(escape_exactly(value))
+    return without_formula(escape_exactly(key)) + b"\t" + without_formula(escape_exactly(value))
 
 
 def decode_tsv(line: bytes) -> Pair:
@@ -45,7 +45,7 @@ def decode_tsv(line: bytes) -> Pair:
 
 def encode_text(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
     """Return a pair as a line of the dialect `text`."""
-    line = _without_formula(readable(key)) + b"\t" + _without_formula(readable(value))
+    line = without_formula(readable(key)) + b"\t" + without_formula(readable(value))
     return line if expires_ms is None else line + b"\texpires_unix_ms=%d" % expires_ms
 
 
@@ -64,7 +64,8 @@ _LATER_FORMULA = re.compile(rb'([,;][ "]*+)=')
 """A spreadsheet may also split the line at commas and semicolons."""
 
 
-def _without_formula(field: bytes) -> bytes:
+def without_formula(field: bytes) -> bytes:
+    """Escape what a spreadsheet would evaluate in a field of `tsv` or `text`."""
     if _FORMULA.match(field):
         field = b"\\x%02x%b" % (field[0], field[1:])
     return _LATER_FORMULA.sub(rb"\1\\x3d", field) if ord("=") in field else field

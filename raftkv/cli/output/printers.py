@@ -57,7 +57,7 @@ class Printer:
         """
         form = output or self.output
         columns = None
-        if form == "table" and self._is_terminal:
+        if form == "table" and self._stream.isatty():
             import shutil
 
             columns = shutil.get_terminal_size().columns

@@ -104,11 +104,11 @@ async def _without_nul(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
 async def _as_text(pairs: AsyncIterator[Pair], *, only_keys: bool) -> AsyncIterator[bytes]:
     """Yield the lines of `--format text`, which are those of Export."""
     from raftkv.cli.commands.data.exporting import expiry_in_files
-    from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
+    from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable, without_formula
 
     yield TEXT_HEADER
     async for key, found in pairs:
-        yield readable(key) if only_keys else encode_text(key, found.value, expiry_in_files(found))
+        yield without_formula(readable(key)) if only_keys else encode_text(key, found.value, expiry_in_files(found))
 
 
 async def count_keys(session: Session, call: Call) -> Result:

@@ -69,6 +69,12 @@ def test_null_output_never_splits_a_key(capsys: pytest.CaptureFixture[str]) -> N
     assert run(shell, "scan -z --format text") == (2, "")
 
 
+def test_a_list_of_keys_in_text_has_no_formula() -> None:
+    shell = stored("plain")
+    shell.fakes.kv_client.data[b"=1+1"] = FakeValue(b"", 1)
+    assert run(shell, "scan = --keys --format text") == (0, "# raftkv text 1\n\\x3d1+1\n")
+
+
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
