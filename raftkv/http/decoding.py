@@ -64,22 +64,26 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
         if request.fields.get(name, plain).lower() != plain:
             raise _bad(f"{name.decode().title()} can only be {plain.decode()}; send the body uncompressed")
     most = 0 if operation.body is None else VALUE_BYTES_MAX if operation.body is bytes else TXN_BODY_BYTES_MAX
-    size, body = int(request.fields.get(b"content-length", b"").lstrip(b"0") or 0), bytearray()
-    has_more = True
+    size = int(request.fields.get(b"content-length", b"").lstrip(b"0") or 0)
+    parts: list[bytes] = []  # many growing buffers would fragment the heap
+    received, has_more = 0, True
     while has_more and size <= most:  # `request.stream` would cost a tenth of a small put
         part = await request.receive()
         if part["type"] == "http.disconnect":
             raise ClientDisconnect
-        body += part["body"]
-        size, has_more = len(body), part["more_body"]
+        parts.append(part["body"])
+        size = received = received + len(part["body"])
+        has_more = part["more_body"]
         request.hold(size)
     if size > most and not most:
         raise _bad(f"{operation.method} {operation.path} takes no body; put its parameters into the URL")
     if size > most:
         raise raftkv.TooLarge("the body", most)
     if operation.body is None or not issubclass(operation.body, Input):
-        return bytes(body)
+        return b"".join(parts)
     request.hold(COPIES * size)
+    body = b"".join(parts)
+    parts.clear()
     _check_strings(body)
     try:
         text = memoryview(body)[len(codecs.BOM_UTF8) * body.startswith(codecs.BOM_UTF8) :]
@@ -93,7 +97,7 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
         raise _bad(f"invalid body: {'the JSON must be encoded as UTF-8' if is_not_utf8 else error}") from None
 
 
-def _check_strings(body: bytearray) -> None:
+def _check_strings(body: bytes) -> None:
     """msgspec checks a list's length only after decoding it. Each valid element has a string, so this bounds them."""
     quotes = body.count(b'"')
     if quotes > 2 * BODY_STRINGS_MAX and b"\\" in body:
