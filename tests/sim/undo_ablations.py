@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import replace
 from types import SimpleNamespace
@@ -79,7 +80,7 @@ def no_budget(patch: pytest.MonkeyPatch) -> None:
 
 
 def batches_not_split(patch: pytest.MonkeyPatch) -> None:
-    async def whole(store: Any, records: Any) -> None:
+    async def whole(store: Callable[[list[Any]], Awaitable[object]], records: list[Any]) -> None:
         await store(records)
 
     patch.setattr(kv, "in_halves", whole)
