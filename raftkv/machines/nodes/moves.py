@@ -36,6 +36,7 @@ from raftkv.protocol.node_records import (
     slot_address,
 )
 from raftkv.protocol.requests.cluster import AddReplica, ChangeMembers, RemoveReplica, ReplaceReplica
+from raftkv.raft.membership import NOBODY
 
 
 class Urgency(IntEnum):
@@ -87,6 +88,7 @@ def in_progress(facts: Facts) -> Iterator[Step]:
             continue
         leader, target = group.leader, group.joining
         if leader is None:
+            yield from _resume_cancelled(group)
             yield from _without_leader(facts, group)
             continue
         plan = leader.membership.plan
@@ -96,6 +98,15 @@ def in_progress(facts: Facts) -> Iterator[Step]:
             yield from _ask(group, leader, RemoveReplica, admitted.replica_id, admitted.address, admitted.store)
         elif target is not None:
             yield from _continue(facts, group, leader, target, is_admitted=admitted is not None)
+
+
+def _resume_cancelled(group: GroupFacts) -> Iterator[Step]:
+    """A move may be cancelled just as its replica becomes a voter. The group may then need it to elect a leader."""
+    for replica in group.replicas:
+        row, child = replica.assignment, replica.child
+        if row.state is AssignmentState.RETIRED and row.number == NOBODY and child and child.number != NOBODY:
+            reason = f"resume the cancelled {replica}, because {group.id} has admitted it, and has no leader"
+            yield Change(reason, assignments=(row._replace(state=AssignmentState.JOINING),))
 
 
 def _without_leader(facts: Facts, group: GroupFacts) -> Iterator[Step]:

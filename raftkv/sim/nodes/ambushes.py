@@ -25,7 +25,7 @@ from raftkv.protocol.replies.nodes import Report
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.network import cut_between
 from raftkv.sim.nodes.faults import Script, Stage, Until, add_machine, script
-from raftkv.sim.nodes.machine import ChildProcess, Machine
+from raftkv.sim.nodes.machine import FREE_BYTES, ChildProcess, Machine
 from raftkv.sim.nodes.operator import Action
 
 LONG_S = 20.0
@@ -112,6 +112,19 @@ def late_request(stage: Stage) -> Script:
         cluster.delays_members = False
         yield stage.rng.uniform(0.0, 4.0)
         process.resume()
+
+
+@script
+def fill_target(stage: Stage) -> Script:
+    """A new replica's disk fills up, which cancels its move, perhaps just as the replica becomes a voter."""
+    yield from _await_move(stage)
+    if (row := stage.pick(_joining(stage))) and (machine := _machine_of(stage, row)):
+        yield Until(lambda: any(each.id == row.id and each.store for each in _joining(stage)), 5.0)
+        if machine.volume.free_bytes == FREE_BYTES:
+            stage.cluster.say(f"{machine} has 100 MiB free")
+            machine.volume.free_bytes = 100 << 20
+            yield 3.0
+            machine.volume.free_bytes = FREE_BYTES
 
 
 @script

@@ -12,9 +12,9 @@ from raftkv.machines.nodes.facts import FREE_BYTES_MIN
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
-from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, AssignmentState, GroupId, NodeState
+from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, AssignmentState, Change, GroupId, NodeState
 from raftkv.protocol.replies.nodes import Fault, Repair
-from raftkv.raft.membership import FIRST_GIVEN
+from raftkv.raft.membership import FIRST_GIVEN, Seat
 from tests.machines.nodes.model import DELAY_S, Model
 from tests.virtual import count_calls
 
@@ -244,6 +244,26 @@ def test_a_forming_group_does_not_block_decommissioning():
     model.decommission(leaving)
     model.run(60)
     assert model.table.nodes[row.node].state is NodeState.REMOVED
+
+
+def test_a_cancelled_copy_is_resumed_if_its_group_needs_its_vote():
+    model = Model().settle()
+    model.admits = False
+    dead = model.table.of_group(GROUP_1)[1]
+    model.faults[dead.id] = Fault.DAMAGED
+    model.run(5)
+    target, before = model.table.of_group(GROUP_1)[-1], model.memberships[GROUP_1]
+    model.commit(Change("cancel", assignments=(target._replace(state=AssignmentState.RETIRED),)))
+    model.numbers[target.id] = FIRST_GIVEN
+    model.memberships[GROUP_1] = replace(
+        before,
+        voters=(*before.voters, FIRST_GIVEN),
+        stores=(*before.stores, (FIRST_GIVEN, target.store)),
+        seats=(*before.seats, Seat(FIRST_GIVEN, target.replica, target.address)),
+        given=FIRST_GIVEN,
+    )
+    model.run(3)
+    assert model.table.assignments[target.id].state is AssignmentState.ACTIVE
 
 
 def test_a_cancelled_copy_is_deleted_although_its_group_is_degraded():

@@ -709,6 +709,11 @@ ABLATIONS = {
     "cancelled target deleted although it was admitted": Ablation(
         late_admission_overlooked, directed("late_request", machines=3, groups=2), "NeededDirectoryStays"
     ),
+    "cancelled target stays stopped although it votes": Ablation(
+        returning(moves, "_resume_cancelled", ()),
+        directed("fill_target", machines=1, groups=3, replicas=1),
+        "FullRedundancy",
+    ),
     "replaced directory deleted before the group is repaired": Ablation(
         deleted_before_repair, directed("return_beside_outage", seconds=50), "DeletedOnlyAfterRepair"
     ),
