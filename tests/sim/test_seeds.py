@@ -14,8 +14,10 @@ from tests.seeds import some
 
 LONG_SEEDS = {"mix": 15, "overload": 2, "resharding": 12, "transactions": 8, "expiry": 10}
 LONG_SEEDS_OTHERWISE = 5
-WITHIN_EVERYTHING = ("auth", "backups", "counters", "expiry", "integrity", "prefixes", "queues", "ranges", "watch")
-"""In CI, a seed of `everything` stands for these scenarios."""
+WITHIN_EVERYTHING = (
+    "auth", "backups", "counters", "expiry", "integrity", "prefixes", "queues", "ranges", "undo-nodes", "watch",
+)  # fmt: skip
+"""In CI, a seed of `everything` or `everything-nodes` stands for these scenarios."""
 SHORT_S = 6
 """A history that lacks the operations or faults of its scenario goes on for twice as long."""
 
