@@ -710,7 +710,7 @@ ABLATIONS = {
         late_admission_overlooked, directed("late_request", machines=3, groups=2), "NeededDirectoryStays"
     ),
     "cancelled target stays stopped although it votes": Ablation(
-        returning(moves, "_resume_cancelled", ()),
+        returning(moves, "_resume_cancelled", iter(())),
         directed("fill_target", machines=1, groups=3, replicas=1),
         "FullRedundancy",
     ),
