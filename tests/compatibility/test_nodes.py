@@ -238,6 +238,19 @@ def test_rolling_upgrade_rollback_and_upgrade_of_nodes(tmp_path: Path) -> None:
         assert contents(cluster) == expected
 
 
+def test_undo_refuses_a_collection_that_was_edited_on_the_baseline(tmp_path: Path) -> None:
+    """The baseline's journals don't say which revisions they have no record of."""
+    with initialized(tmp_path, VERSION, groups=1) as cluster, client(cluster) as kv, cluster.redis() as redis:
+        assert redis.ask("HSET", "app/hash", "field", "right") == 1
+        kv.retain("app/", DAY_S)
+        since_s = time.time()
+        assert redis.ask("HSET", "app/hash", "field", "wrong") == 0
+        for _ in ("an empty journal", "a journal with a record"):
+            with pytest.raises(raftkv.UndoRefused, match="'app/hash' is a collection that may have changed"):
+                kv.undo_prefix("app/", since=since_s)
+            kv.put("app/{app/hash}", "v")
+
+
 @pytest.mark.release
 def test_nodes_are_replaced_across_releases_and_then_upgraded(tmp_path: Path) -> None:
     """Each new node receives all its replicas as snapshots from leaders of the other release."""

@@ -79,7 +79,7 @@ def read_journal(rows: RowSource, shard: Shard, request: ReadJournal, time_ms: i
                     )
                 )  # fmt: skip
             if request.is_key and 0 < version < revision - SCANNED_REVISIONS_MAX:
-                return JournalPage(records, (version + 1, 0), True)
+                return JournalPage(records, (version + 1, 0), True, unrecorded)
         if examined == EXAMINED_MAX or len(records) == request.max_pairs or bytes_left <= 0:
             return JournalPage(records, below, True, unrecorded)
     return JournalPage(records, below, False, _first_between(rule.floor_revision, above) or unrecorded)

@@ -16,6 +16,8 @@ WAS_COLLECTION: Final = 3
 NOT_KEPT: Final = 4
 """What a change replaced. Only WAS_STRING comes with a value. NOT_KEPT is a string that cluster version 5 dropped."""
 
+FIRST_REVISION: Final = 1
+
 UnixUs = Annotated[int, Meta(ge=0, lt=1 << 57)]
 
 
@@ -32,7 +34,7 @@ class RuleState(Struct, array_like=True, gc=False):
     size_bytes: Number
     trimmed_txn_ms: Number
     now_us: UnixUs
-    unrecorded: Number = 0
+    unrecorded: Number = FIRST_REVISION
 
 
 class ShardRules(Struct, array_like=True, gc=False):
@@ -67,10 +69,11 @@ class JournalPage(Struct, array_like=True, gc=False):
     """Records, newest first. The unread ones are `below` that position, which contains no key.
 
     `unrecorded` is the lowest revision without a record that a page of a prefix has passed, or 0 if there is none. The
-    last page passes those that follow the previous record, or the floor. Daemons of 0.6.0 don't report it.
+    last page passes those that follow the previous record, or the floor. Daemons of 0.6.0 don't report it, so any of
+    their revisions may lack a record.
     """
 
     records: list[JournalRecord]
     below: tuple[Number, Number]
     has_more: bool
-    unrecorded: Number = 0
+    unrecorded: Number = FIRST_REVISION
