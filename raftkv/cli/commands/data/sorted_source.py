@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager
+from hashlib import blake2b
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -51,15 +52,20 @@ class _Chunks:
         self._rows = first, last
 
     def __iter__(self) -> Iterator[list[Any]]:
-        width, seen = self._width, set[int]()
+        width, seen = self._width, set[bytes]()
         query = f"SELECT data FROM chunks WHERE rowid BETWEEN ? AND ? ORDER BY rowid {'DESC' if width else 'ASC'}"
         for (data,) in self._database.execute(query, self._rows):
             chunk = msgpack.unpackb(data)
             if width:
-                latest = {hash(chunk[at]): chunk[at : at + width] for at in range(0, len(chunk), width)}
+                latest = {_digest(chunk[at]): chunk[at : at + width] for at in range(0, len(chunk), width)}
                 chunk = [item for name, element in latest.items() if name not in seen for item in element]
                 seen.update(latest)
             yield chunk
+
+
+def _digest(name: bytes) -> bytes:
+    """Stand in for a name, which may be too long to keep in memory. With 64 bits, two could collide."""
+    return blake2b(name, digest_size=16).digest()
 
 
 class _Row(NamedTuple):
