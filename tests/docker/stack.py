@@ -192,12 +192,16 @@ def gateway() -> Iterator[Callable[..., str]]:
         compose("--profile", "http", "up", "-d", "--no-deps", "gateway")
         (address,) = out("docker", "port", "gateway", "7080").split()
         assert address.startswith("127.0.0.1:")
+        trust = ("--cacert", f"{folder.name}/ca.pem", "--noproxy", "*")
 
         def curl(path: str, *options: str) -> str:
-            options += ("--cacert", f"{folder.name}/ca.pem", "--noproxy", "*", "-w", " %{http_code}")
-            return out("curl", "-sS", *options, f"https://{address}{path}")
+            return out("curl", "-sS", *options, *trust, "-w", " %{http_code}", f"https://{address}{path}")
 
-        curl("/livez", "--retry", "60", "--retry-delay", "1", "--retry-all-errors")
+        deadline_s = time.monotonic() + 2 * TIMEOUT_S  # as long as for a container of the cluster
+        while run("curl", "-sS", *trust, f"https://{address}/livez").returncode:
+            state = out("docker", "inspect", "--format", "{{.RestartCount}} {{.State.Status}}", "gateway").strip()
+            assert state == "0 running" and time.monotonic() < deadline_s, run("docker", "logs", "gateway")
+            time.sleep(1)
         yield curl
     finally:
         run("docker", "rm", "--force", "gateway")
