@@ -18,6 +18,7 @@ from raftkv.http.messages import Input, Key, KeyQuery, Limit, Step
 from raftkv.http.operations import Operation
 from raftkv.http.problems import Problem
 from raftkv.protocol.limits import TXN_KEYS_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.transport.holdings import add_piece
 
 _STRAY_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _INTEGER = re.compile(rb"-?\d{1,30}")
@@ -71,7 +72,7 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
         part = await request.receive()
         if part["type"] == "http.disconnect":
             raise ClientDisconnect
-        parts.append(part["body"])
+        add_piece(parts, part["body"])
         size = received = received + len(part["body"])
         has_more = part["more_body"]
         request.hold(size)

@@ -14,6 +14,15 @@ from raftkv.protocol.limits import CLIENTS_HELD_BYTES_MAX
 
 NOTED_BYTES_MIN: Final = 16 * 1024
 """A connection that holds less isn't counted."""
+PIECE_BYTES: Final = 4 * 1024
+
+
+def add_piece(pieces: list[bytes], data: bytes) -> None:
+    """Keep a part of an unfinished request. Small ones are merged, because each takes 50 bytes that no limit counts."""
+    if pieces and len(pieces[-1]) + len(data) <= PIECE_BYTES:
+        pieces[-1] += data
+    else:
+        pieces.append(data)
 
 
 class Holder(Protocol):

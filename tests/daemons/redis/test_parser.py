@@ -182,3 +182,14 @@ def test_what_is_no_number(text: bytes) -> None:
 @given(st.integers(min_value=-(1 << 63), max_value=(1 << 63) - 1))
 def test_numbers(number: int) -> None:
     assert parse_int(b"%d" % number) == number
+
+
+def test_an_argument_that_arrives_in_tiny_pieces_takes_no_more_memory() -> None:
+    parser, data, requests = Parser(), packed("ECHO", bytes(100_000)), []
+
+    def feed() -> None:
+        for at in range(0, len(data), 2):
+            requests.extend(parser.feed(data[at : at + 2]))
+
+    assert peak_bytes(feed) < 4 * len(data)
+    assert requests == [[b"ECHO", bytes(100_000)]]

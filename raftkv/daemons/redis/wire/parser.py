@@ -15,6 +15,7 @@ import re
 from typing import Final
 
 from raftkv.protocol.runtime.long_work import note_work
+from raftkv.protocol.transport.holdings import add_piece
 
 BULK_BYTES_MAX: Final = 16 * 1024 * 1024
 """How long one argument may be: far more than a value may. So a command can refuse a value that is too large, and the
@@ -76,7 +77,7 @@ class Parser:
         if self.error is not None:
             return []
         if self._pieces:
-            self._pieces.append(data)
+            add_piece(self._pieces, data)
             self._held += len(data)
             if self._held < self._wanted:
                 return []
