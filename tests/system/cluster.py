@@ -139,7 +139,7 @@ class Cluster:
         Redis listeners, if they are to have any. A cluster key alone leaves authentication off.
 
         `stable_leaders` is for tests that a spontaneous election would fail. Elections in the groups 1 … N then take 5
-        to 10 s, also the first.
+        to 10 s, also the first. As docs/operating/tuning.md advises, Redis commands may wait five times as long.
         """
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
@@ -183,6 +183,8 @@ class Cluster:
             if self.redis:
                 process.redis_port = free_port()
                 process.arguments += ["--redis-listen", f"127.0.0.1:{process.redis_port}", "--redis-mode", self.redis]
+                if self.stable_leaders:
+                    process.arguments += ["--redis-timeout", "25s"]
             processes.append(process)
         self.groups[gid] = processes
         return processes
