@@ -27,7 +27,7 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
-PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "machines/group")
+PACKAGES = ("raft", "machines", "machines/collections", "machines/controller", "machines/shardkv")
 MODULES = (
     "storage/disk", "storage/engine", "storage/memory", "storage/rocks/engine", "storage/store", "storage/wal/log",
     "storage/wal/format", "storage/disk_waits", "storage/read_plan", "storage/fetches", "storage/rocks/index",

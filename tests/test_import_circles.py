@@ -16,7 +16,7 @@ KNOW_EACH_OTHER = {
         "raft.replication", "raft.snapshots", "raft.state", "raft.transfer",
     ),
     "a shard has its locks and journals, and they are loaded from its rows": (
-        "machines.group.journals", "machines.group.locks", "machines.group.shards",
+        "machines.shardkv.changes.journals", "machines.shardkv.transactions.locks", "machines.shardkv.shards",
     ),
     "a client makes snapshots, which run its reads against a pinned state, and copies and undos, which use both": (
         "client.attempts", "client.collections", "client.kv", "client.ranges.comparing", "client.ranges.copying",

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 from raftkv.backup.errors import BackupError
 from raftkv.machines.collections.copying import Chunks
 from raftkv.machines.collections.editor import generation_of
-from raftkv.machines.group.collection_rows import stored_pages
-from raftkv.machines.group.receipts import Requeued
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found, Pair, Root
 from raftkv.machines.rows import unpack_meta
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.keys.collection_rows import stored_pages
+from raftkv.machines.shardkv.keys.receipts import Requeued
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.protocol.errors import BadRequest, TooLarge, show_value
 from raftkv.protocol.parts import Write
 from raftkv.storage.engine import Overlay, StorageEngine

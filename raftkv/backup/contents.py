@@ -14,11 +14,11 @@ from itertools import islice
 from raftkv.backup.at_rest import Saved, SavedCollection, ShardAtRest
 from raftkv.backup.manifest import Manifest
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.group.locks import Prepared, outcome_key, unpack_outcome
-from raftkv.machines.group.receipts import Requeued
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Root
+from raftkv.machines.shardkv.keys.receipts import Requeued
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
+from raftkv.machines.shardkv.transactions.locks import Prepared, outcome_key, unpack_outcome
 from raftkv.machines.slots import shard_of
 from raftkv.machines.users import UserTable
 from raftkv.protocol.users import Mode, User

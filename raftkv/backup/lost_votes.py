@@ -13,7 +13,7 @@ from raftkv.backup.requests import BackupClient
 from raftkv.client.losses import Forecast
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.transactions import TxnDecide, TxnProbe
-from raftkv.machines.group.participants import NO, VOTED, YES
+from raftkv.machines.shardkv.transactions.participants import NO, VOTED, YES
 from raftkv.protocol.limits import GID_MAX, NUMBER_MAX
 
 COMMITS_AT_ONCE = 16

@@ -1,4 +1,4 @@
-"""The client requests that only backups and restores use. `machines/group/restores.py` describes their commands."""
+"""The client requests that only backups and restores use. `machines/shardkv/restores.py` describes their commands."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import AddUser, RecordBackup, RestoreBegin, RestoreEnd, RestoreMark
 from raftkv.machines.commands.maintenance import Piece, RestoreClose, RestoreFill, RestorePieces
 from raftkv.machines.commands.transactions import TxnDecide, TxnProbe
-from raftkv.machines.group.participants import NOT_HERE
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.transactions.participants import NOT_HERE
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.restores import Restore

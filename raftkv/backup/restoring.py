@@ -1,6 +1,6 @@
 """Restores all keys of a backup into an empty cluster.
 
-`raftkv/machines/group/restores.py` defines the steps of a full restore. Each is idempotent, and any client with the
+`raftkv/machines/shardkv/restores.py` defines the steps of a full restore. Each is idempotent, and any client with the
 backup may run it, so an interrupted restore is simply started again. Raises BackupError and RaftKVError.
 
 The clocks of closed shards stand still, so a TTL is right only if it is stored for the moment at which the cluster

@@ -122,7 +122,7 @@ _DATA = (
         "the sum would overflow 64 bits",
     ),
     Limit("protocol.limits.SHARDS_MAX", "shards per cluster; fixed when the cluster is created", "--shards"),
-    Limit("machines.controller.GROUPS_MAX", "groups that serve shards", "the cluster can't have more than"),
+    Limit("machines.controller.machine.GROUPS_MAX", "groups that serve shards", "the cluster can't have more than"),
     Limit("protocol.limits.COORDINATORS_MAX", "coordinator groups", "the cluster can't have more than"),
 )
 _TRANSACTIONS = (
@@ -160,7 +160,7 @@ _TRANSACTIONS = (
         "*busy:* too many snapshots are open",
     ),
     Limit(
-        "machines.group.locks.LOCKS_MAX",
+        "machines.shardkv.transactions.locks.LOCKS_MAX",
         "explicitly locked keys per group",
         "*busy:* the group's limit of",
     ),

@@ -37,9 +37,9 @@ from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
 from raftkv.daemons.unformed import refusing_handlers, unformed_status
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT, SECURE_LEVEL, Release

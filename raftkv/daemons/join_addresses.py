@@ -13,8 +13,8 @@ from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.addresses import Groups
-from raftkv.machines.control.directory import Mismatch
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.directory import Mismatch
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.placement import host_of
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import RaftKVError

@@ -30,9 +30,9 @@ from raftkv.machines.commands.controller import ControlCommand, SetGroupAddresse
 from raftkv.machines.commands.maintenance import ApplyConfig, ApplyConfigWithLoss, RestoreOpen, ServeAgain
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
 from raftkv.machines.commands.transactions import TxnSweep
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.messages import Hello

@@ -34,9 +34,9 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.scrub import Scrub
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import ChangeMembers, Transfer
 from raftkv.protocol.requests.nodes import DialBack, DialPeer

@@ -16,8 +16,8 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.members import refuse_if_managed
 from raftkv.daemons.shardkv import role as shardkv
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.replies.status import ControllerStatus, CoordinatorStatus, ShardKvStatus
 from raftkv.protocol.requests.backups import BackupRequest

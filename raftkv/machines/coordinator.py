@@ -26,7 +26,6 @@ from raftkv.machines.codec import COORDINATOR_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.coordinator import Begin, Decide, End, Fence, Settle, TakeOver, Unfence
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
-from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.leveled import Leveled, on
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
@@ -40,6 +39,7 @@ from raftkv.machines.rows import (
     prefix_end,
     unpack_u64,
 )
+from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txids import txid_ms
 from raftkv.machines.users import UserTable

@@ -11,8 +11,8 @@ from contextlib import ExitStack, asynccontextmanager
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.holders import Condition, Holding, holders_of
 from raftkv.salvage.sources import Source

@@ -10,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import config_key
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.salvage.survivors import Survivor
 from raftkv.salvage.uncertainty import ShardDamage, damage_of
 

@@ -20,11 +20,11 @@ from raftkv.backup.errors import BackupError
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.maintenance import ApplyConfigWithLoss
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, config_key, prefix_end, unpack_u64
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.replies.losses import NOTHING_LOST, Losses
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.halt import Halt

@@ -24,11 +24,11 @@ from raftkv.backup.contents import Contents
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.transactions import TxnPrepare, TxnVote, WithParts
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
-from raftkv.machines.group.locks import Prepared, outcome_key, unpack_outcome
-from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
-from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import RECORD_PREFIX, prefix_end
 from raftkv.machines.rules import refuse, shards_of
+from raftkv.machines.shardkv.shards import Shard
+from raftkv.machines.shardkv.transactions.locks import Prepared, outcome_key, unpack_outcome
+from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES

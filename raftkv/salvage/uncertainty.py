@@ -20,16 +20,16 @@ from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Set, Sha
 from raftkv.machines.commands.maintenance import Purge, Reap, RestoreClose, StopServing
 from raftkv.machines.commands.migration import MigrationCommand
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnLock, TxnPrepare, TxnStep, TxnVote, WithParts
-from raftkv.machines.group.clearing import few_rows, ranges_to_clear
-from raftkv.machines.group.keyspace import locate
-from raftkv.machines.group.locks import outcome_key, pack_prepared, prepared_key
-from raftkv.machines.group.shards import Shard
 from raftkv.machines.key_ranges import KeyRange, ranges_of
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import prefix_end
 from raftkv.machines.rules import refuse, shards_of
+from raftkv.machines.shardkv.keys.clearing import few_rows, ranges_to_clear
+from raftkv.machines.shardkv.keys.keyspace import locate
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
+from raftkv.machines.shardkv.transactions.locks import outcome_key, pack_prepared, prepared_key
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.parts import Part
 from raftkv.raft.entry import Entry

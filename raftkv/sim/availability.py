@@ -18,9 +18,9 @@ from typing import NamedTuple
 from raftkv.client.kv import RaftKV
 from raftkv.client.txn.coordinators import coordinators_of
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError, WrongType
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, GroupId

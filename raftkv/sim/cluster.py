@@ -15,11 +15,11 @@ from typing import Any
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.protocol.errors import GroupExists, RaftKVError
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import Incarnation
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.raft.core import Raft
 from raftkv.raft.invariants import ClusterChecker, ReplicaChecker, violated
 from raftkv.sim.probes import Probes

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.codec import GROUP_COMMANDS, Codec
 from raftkv.machines.commands.keys import Put
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import DATA_PREFIX, Incarnation, UnknownRowFormat, pack_u64, shard_prefix, unpack_u64
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.sim.commands import PutCounted
 
 if TYPE_CHECKING:
-    from raftkv.machines.group.shards import Shard
+    from raftkv.machines.shardkv.shards import Shard
     from raftkv.storage.engine import Overlay
 
 NEXT: Final = Release("9.0.0", (*PRESENT.first, "9.0.0"))

@@ -20,11 +20,11 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.commands.base import Command
-from raftkv.machines.group.receipts import Receipts
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
+from raftkv.machines.shardkv.keys.receipts import Receipts
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime import long_work

@@ -12,9 +12,9 @@ from itertools import takewhile
 from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.group.locks import unpack_outcome
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import KIND_OUTCOME, RECORD_PREFIX, prefix_end
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.transactions.locks import unpack_outcome
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.node_records import GroupId
 from raftkv.raft.invariants import violated

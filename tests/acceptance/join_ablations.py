@@ -7,7 +7,7 @@ from raftkv.client.rpc import routing
 from raftkv.daemons.join_addresses import JoinAddresses
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.machines.addresses import Groups
-from raftkv.machines.control.directory import Directory
+from raftkv.machines.controller.directory import Directory
 from raftkv.machines.shard_map import ShardMap
 from tests.patching import Patch, returning, setting
 

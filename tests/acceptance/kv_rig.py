@@ -28,7 +28,7 @@ from typing import Any, Self, TypeVar
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
 from raftkv.daemons.options import DaemonOptions
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import PRESENT

@@ -1,7 +1,7 @@
 """The controller scenarios of the course, on three simulated controllers through the SDK.
 
 No group runs: the last one leaves by force, because nobody can say that it is empty.
-`tests/machines/test_controller.py` has the same scenarios on the machine alone, with many more orders.
+`tests/machines/controller/test_machine.py` has the same scenarios on the machine alone, with many more orders.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import pytest
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.machines.commands.migration import ImportChunk
-from raftkv.machines.group import exports
+from raftkv.machines.shardkv.migration import exports
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.requests.migration import ShardChanges, ShardPages, ShardPull
 from tests.acceptance.sharded_rig import ShardedRig

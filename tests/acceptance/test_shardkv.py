@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.group.imports import Imports
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.migration.imports import Imports
 from raftkv.protocol.errors import RaftKVError, Timeout
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.rigs import Raw

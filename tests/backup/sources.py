@@ -11,7 +11,7 @@ from raftkv.backup.contents import Contents
 from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation, encode_operations
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.levels import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, one_group
 from tests.wire import OPERATE

@@ -15,11 +15,11 @@ from raftkv.backup.throttle import Throttle
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
-from raftkv.machines.group.receipts import RECEIPT_MS, Requeued
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import BAD_REQUEST, OK
 from raftkv.machines.rows import DATA_PREFIX, KIND_OWNER, KIND_PAGE
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.keys.receipts import RECEIPT_MS, Requeued
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import PRESENT

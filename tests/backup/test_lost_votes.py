@@ -15,7 +15,7 @@ from raftkv.backup.requests import BackupClient
 from raftkv.cli.commands.admin.endangered_transactions import find_endangered
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.commands.transactions import TxnDecide
-from raftkv.machines.group.participants import NO
+from raftkv.machines.shardkv.transactions.participants import NO
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.replies.transactions import State
 from raftkv.salvage.copies import Workspace

@@ -13,7 +13,7 @@ from typing import Any
 
 from raftkv.client.kv import RaftKV
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import NotLeader, RaftKVError, WrongGroup
 from raftkv.protocol.limits import SCAN_PAIRS_MAX
 from raftkv.protocol.messages import Hello, Verb

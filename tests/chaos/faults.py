@@ -19,7 +19,7 @@ from pathlib import Path
 
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.failpoints import NAMES, VARIABLE
-from raftkv.machines.control.balance import moves
+from raftkv.machines.controller.balance import moves
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import RaftKVError
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, Daemon

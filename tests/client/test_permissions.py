@@ -14,7 +14,7 @@ from raftkv import BadRequest, Changes, Denied, Forecast, LockLost, MemberOp, No
 from raftkv.client import attempts
 from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
-from raftkv.machines.group.journal_reads import EXAMINED_MAX
+from raftkv.machines.shardkv.changes.journal_reads import EXAMINED_MAX
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 

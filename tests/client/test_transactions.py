@@ -12,7 +12,7 @@ from raftkv.client.rpc import replicas
 from raftkv.client.transactions import TxnPhase
 from raftkv.client.txn import locking
 from raftkv.client.values import Value
-from raftkv.machines.group.locks import LOCK_MS
+from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, Locked, Timeout, TooLarge

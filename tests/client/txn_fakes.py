@@ -18,10 +18,10 @@ import msgpack
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.lookups import LOOKUPS
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.group.participants import NOT_HERE, YES
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.shard_states import ShardEvent, ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.transactions.participants import NOT_HERE, YES
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.raft.entry import Entry
 from tests.machines.support import Replica
 

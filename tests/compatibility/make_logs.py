@@ -18,10 +18,10 @@ import msgpack
 import pytest
 
 import raftkv
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.leveled import UnknownCommand
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.raft.entry import Entry
 from tests.compatibility.logs import Log, path_of, replay, write_logs
 from tests.compatibility.old_release import COMMITS, ROOT

@@ -7,7 +7,7 @@ import random
 from typing import Any
 
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.users import ADMIN, CERTIFICATE, MONITOR, READ, WRITE
 from tests.compatibility.old_release import LEVELS, VERSION
 from tests.machines.support import Controllers, Replica

@@ -15,8 +15,8 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.runtime import PeerGroup
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.raft_codec import decode_raft
 from raftkv.raft.actions import HardState

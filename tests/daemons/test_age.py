@@ -10,8 +10,8 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.daemons import map_follower
 from raftkv.daemons.replica.proposals import submit
 from raftkv.machines import sessions
-from raftkv.machines.group.past_owners import PastOwners
 from raftkv.machines.rows import prefix_end
+from raftkv.machines.shardkv.past_owners import PastOwners
 from raftkv.sim.cluster import Group, shards_of
 from tests.acceptance.kv_rig import Rig
 from tests.machines.support import Client, encode

@@ -15,7 +15,7 @@ from raftkv.client.ranges import pins
 from raftkv.client.rpc import routing
 from raftkv.client.watch.events import Changes
 from raftkv.daemons.founding import may_found
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import PRESENT

@@ -22,9 +22,9 @@ from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.maintenance import RestoreCommand
 from raftkv.machines.commands.transactions import TxnCommand
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.rules import refuse, refuse_parts
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.users import UserTable
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, Challenge, Password, answer_challenge, hash_secret
 from raftkv.protocol.errors import BadRequest, Busy, TooLarge, from_result

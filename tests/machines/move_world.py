@@ -15,14 +15,14 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.machines.control.balance import rebalance
-from raftkv.machines.group.exports import CHANGE_LIST_IDLE_MS
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.balance import rebalance
 from raftkv.machines.results import EXPIRED, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, WRONG_GROUP
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.migration.exports import CHANGE_LIST_IDLE_MS
 from raftkv.protocol.errors import ListLost
 from tests import wire as op
 from tests.machines.support import (

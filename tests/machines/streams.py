@@ -16,10 +16,10 @@ from typing import Any
 
 import msgpack
 
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import Entry, EntryKind
 from tests import wire as op

@@ -7,11 +7,11 @@ from typing import Any, Generic, TypeVar
 
 import msgpack
 
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.engine import Overlay, Range

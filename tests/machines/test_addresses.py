@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import BAD_REQUEST, OK
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shardkv.machine import KvMachine
 from tests.machines.support import ADDRESSES, Replica, addresses_of, config_command, kv_replica
 from tests.wire import LOCATED
 

@@ -9,7 +9,7 @@ import pytest
 from raftkv.machines import coordinator as coord
 from raftkv.machines import sweeps
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txids import make_txid
 from tests.machines.support import Replica
 from tests.wire import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER

@@ -17,10 +17,10 @@ import raftkv
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Set, WriteRun
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.formats import FORMATS, LIMITS, NOT_REPLICATED, Since
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.levels import PRESENT
 from tests.machines.streams import state_digest
 

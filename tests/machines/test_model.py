@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.sessions import Session
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, read_key

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftkv.machines.group import exports
+from raftkv.machines.shardkv.migration import exports
 from tests.machines.move_world import run_world
 from tests.seeds import some
 

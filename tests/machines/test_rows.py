@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.machines.group.locks import Prepared, pack_prepared, unpack_prepared
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.rows import (
     CONTROLLER_SHARD,
@@ -44,6 +43,7 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.sessions import Session
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.transactions.locks import Prepared, pack_prepared, unpack_prepared
 from raftkv.machines.slots import SLOTS
 
 META = ShardMeta(ShardState.SERVING, Incarnation(3, 1), 9, 7, 5)

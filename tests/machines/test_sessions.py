@@ -8,8 +8,6 @@ import msgpack
 import pytest
 
 from raftkv.machines import sessions
-from raftkv.machines.group.kv_writes import CAS_CURRENT_BYTES_MAX
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import (
     KIND_SESSION,
     SWEEP_CURSOR_KEY,
@@ -25,6 +23,8 @@ from raftkv.machines.sessions import (
     Session,
     SessionTable,
 )
+from raftkv.machines.shardkv.keys.writes import CAS_CURRENT_BYTES_MAX
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.storage.engine import Overlay
 from tests.machines.support import Client, DictEngine, Replica, kv_replica, map_time_command, read_key

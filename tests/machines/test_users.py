@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.machines.commands.replicated import UpdateUsers
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import AUTH_KEY, USER_PREFIX
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.users import UserTable, size_of
 from raftkv.protocol import limits
 from raftkv.protocol.errors import BadRequest, from_result

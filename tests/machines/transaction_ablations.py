@@ -11,10 +11,10 @@ from raftkv.backup.contents import Contents
 from raftkv.machines.commands.coordinator import TakeOver
 from raftkv.machines.commands.transactions import TxnCommit, TxnDecide, TxnLock
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.group.locks import ShardLocks, outcome_key, unpack_outcome
-from raftkv.machines.group.participants import NOT_HERE, Participants
-from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import KIND_PREPARED, prefix_end
+from raftkv.machines.shardkv.shards import Shard
+from raftkv.machines.shardkv.transactions.locks import ShardLocks, outcome_key, unpack_outcome
+from raftkv.machines.shardkv.transactions.participants import NOT_HERE, Participants
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.parts import Part
 from raftkv.storage.engine import Overlay

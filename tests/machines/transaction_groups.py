@@ -16,11 +16,11 @@ import msgpack
 from raftkv.backup.contents import Contents
 from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.group.locks import Prepared
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.transactions.locks import Prepared
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import EntryKind
 from raftkv.storage.engine import Overlay

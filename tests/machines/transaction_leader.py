@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 from raftkv.daemons.coordinator.voting import verdict
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
-from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP, Result
+from raftkv.machines.shardkv.transactions.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.levels import VOTES_LEVEL
 from tests.machines.support import DictEngine, Replica, outcome_in

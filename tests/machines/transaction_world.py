@@ -23,8 +23,8 @@ from typing import Any, Literal
 import msgpack
 
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP
+from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol.errors import RaftKVError

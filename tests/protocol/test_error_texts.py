@@ -1,7 +1,7 @@
 """Daemons of release 0.6.0 match these texts in the replies of later releases."""
 
 from raftkv.machines.commands.keys import Operate
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.error_texts import IS_DAMAGED, REQUIRES_CLUSTER_VERSION, STALE_FORWARDER
 
 

@@ -24,8 +24,8 @@ from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.daemons.replica.applying import Applier
 from raftkv.machines.collections import operations
 from raftkv.machines.collections.copying import operations_adding
-from raftkv.machines.group import clearing
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.keys import clearing
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import PRESENT

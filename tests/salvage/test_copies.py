@@ -14,8 +14,8 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.daemons.replica.applying import Applier
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, META_END, META_PREFIX, config_key
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.raft.level import Level
 from raftkv.storage.store import APPLIED_KEY, MEMBERSHIP_KEY
 from raftkv.storage.wal.format import BLOCK_BYTES, decode_segment_header

@@ -7,14 +7,14 @@ import pytest
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import SessionCommand
 from raftkv.machines.commands.keys import STORE, Clear, DeleteSlice, KeyWrite, Retain
-from raftkv.machines.group.keyspace import locate
-from raftkv.machines.group.locks import prepared_key
 from raftkv.machines.rows import TIME_KEY
+from raftkv.machines.shardkv.keys.keyspace import locate
+from raftkv.machines.shardkv.transactions.locks import prepared_key
 from raftkv.salvage.holes import Holes, only
 from raftkv.salvage.uncertainty import UncertainMachine
 from tests import wire as op
-from tests.machines.group.move_rig import SHARD
-from tests.machines.group.range_rig import KEYS, NEW, OTHER, OUTSIDE, Scanning
+from tests.machines.shardkv.move_rig import SHARD
+from tests.machines.shardkv.range_rig import KEYS, NEW, OTHER, OUTSIDE, Scanning
 from tests.machines.support import Client
 
 INSIDE = KEYS[4]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
+from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txids import make_txid
 from tests import wire as op
 from tests.salvage.directories import A, B, Log, config

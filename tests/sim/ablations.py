@@ -23,10 +23,10 @@ from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import ShardWrite
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.sessions import Session, SessionTable
 from raftkv.machines.shard_states import ShardEvent, ShardState
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.messages import Hello
 from raftkv.raft.actions import HardState, Send, SnapshotChunkWanted
 from raftkv.raft.config import RaftConfig

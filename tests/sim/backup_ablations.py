@@ -20,9 +20,9 @@ from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv import decisions
 from raftkv.machines.commands.maintenance import RestoreOpen
-from raftkv.machines.control.restore_book import RestoreBook
-from raftkv.machines.group.restores import Restores
+from raftkv.machines.controller.restore_book import RestoreBook
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.restores import Restores
 from raftkv.sim.scenario import load
 from raftkv.storage.store import EngineCopy
 from tests.sim.ablations import Ablation

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.shardkv.reads import ReadRequests
-from raftkv.machines.group.kv_reads import Reads
 from raftkv.machines.rows import KIND_VALUE
+from raftkv.machines.shardkv.keys.reads import Reads
 from raftkv.protocol.requests.reads import Get, ReadRequest
 from raftkv.storage.fetches import Fetches
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario

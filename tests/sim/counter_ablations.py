@@ -11,9 +11,9 @@ import pytest
 from raftkv.client.kv import RaftKV
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Incr, IncrCapped, IncrExpiring, ShardWrite
-from raftkv.machines.group.kv_writes import Writes
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
+from raftkv.machines.shardkv.keys.writes import Writes
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from raftkv.machines.commands.maintenance import Purge
 from raftkv.machines.commands.migration import ImportInstall
-from raftkv.machines.group.imports import Imports
-from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import expiry_key, split_expiry_key
+from raftkv.machines.shardkv.keys.keyspace import Keyspace
+from raftkv.machines.shardkv.migration.imports import Imports
 from raftkv.sim.scenario import load
 from raftkv.storage.engine import Overlay
 from tests.sim.ablations import Ablation

@@ -18,16 +18,16 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.migration import ExportRelease, ImportChunk, ImportInstall
 from raftkv.machines.commands.replicated import AdvanceClusterTime
-from raftkv.machines.group import exports
-from raftkv.machines.group.exports import Exports
-from raftkv.machines.group.imports import Imports, _write
-from raftkv.machines.group.kv_reads import Reads
-from raftkv.machines.group.shards import Shard, Shards
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_SESSION, export_key, meta_key, prefix_end
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
+from raftkv.machines.shardkv.keys.reads import Reads
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.migration import exports
+from raftkv.machines.shardkv.migration.exports import Exports
+from raftkv.machines.shardkv.migration.imports import Imports, _write
+from raftkv.machines.shardkv.shards import Shard, Shards
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.replies.migration import ShardPage
 from raftkv.protocol.requests.migration import ShardFreeze, ShardRelease, ShardRequest

@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 
 from raftkv.machines.commands.keys import DeleteSlice
-from raftkv.machines.group import kv_writes, range_reads
-from raftkv.machines.group.keyspace import Keyspace
-from raftkv.machines.group.page_cache import PageCache
-from raftkv.machines.group.range_reads import RangeReads
-from raftkv.machines.group.slices import Slice, plan_slice
 from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.machines.rows import prefix_end
+from raftkv.machines.shardkv.keys import ranges as range_reads
+from raftkv.machines.shardkv.keys import writes as kv_writes
+from raftkv.machines.shardkv.keys.keyspace import Keyspace
+from raftkv.machines.shardkv.keys.page_cache import PageCache
+from raftkv.machines.shardkv.keys.ranges import RangeReads
+from raftkv.machines.shardkv.keys.slices import Slice, plan_slice
 from raftkv.sim.scenario import load
 from raftkv.storage.engine import Overlay, Run
 from tests.sim.ablations import Ablation

@@ -22,13 +22,13 @@ from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
 from raftkv.machines.commands.keys import Operate
-from raftkv.machines.group import keyspace
-from raftkv.machines.group.collection_rows import CollectionRows
-from raftkv.machines.group.collection_writes import CollectionWrites
-from raftkv.machines.group.exports import Exports, Page
-from raftkv.machines.group.locks import ShardLocks
-from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
+from raftkv.machines.shardkv.keys import keyspace
+from raftkv.machines.shardkv.keys.collection_rows import CollectionRows
+from raftkv.machines.shardkv.keys.collection_writes import CollectionWrites
+from raftkv.machines.shardkv.keys.receipts import Receipts
+from raftkv.machines.shardkv.migration.exports import Exports, Page
+from raftkv.machines.shardkv.transactions.locks import ShardLocks
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.parts import Write
 from raftkv.sim.queues import users

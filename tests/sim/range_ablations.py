@@ -14,11 +14,11 @@ from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnVote
-from raftkv.machines.group import range_checks
-from raftkv.machines.group.keyspace import key_of
-from raftkv.machines.group.locks import ShardLocks
-from raftkv.machines.group.range_checks import RangeChecks
 from raftkv.machines.key_ranges import KeyRange
+from raftkv.machines.shardkv.keys.keyspace import key_of
+from raftkv.machines.shardkv.transactions import range_checks
+from raftkv.machines.shardkv.transactions.locks import ShardLocks
+from raftkv.machines.shardkv.transactions.range_checks import RangeChecks
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.pins import SnapshotHold

@@ -22,8 +22,8 @@ from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Set, WriteRun
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import CODE, LOCKED, Result
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.sim.scenario import load
 from raftkv.storage.engine import Overlay
 from tests.patching import Patch

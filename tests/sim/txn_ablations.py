@@ -24,10 +24,10 @@ from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines import coordinator
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.group import participants
-from raftkv.machines.group.locks import unpack_outcome
-from raftkv.machines.group.participants import Participants
 from raftkv.machines.results import EXPIRED
+from raftkv.machines.shardkv.transactions import participants
+from raftkv.machines.shardkv.transactions.locks import unpack_outcome
+from raftkv.machines.shardkv.transactions.participants import Participants
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
 from raftkv.sim.scenario import Scenario

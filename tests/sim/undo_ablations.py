@@ -25,11 +25,12 @@ from raftkv.daemons.shardkv.entry_budget import EntryBudget
 from raftkv.daemons.shardkv.journals import trim_journals
 from raftkv.machines.commands.keys import Retain
 from raftkv.machines.commands.maintenance import WallTime
-from raftkv.machines.group import clearing, journals
-from raftkv.machines.group.journals import Journals
-from raftkv.machines.group.shards import Shard
 from raftkv.machines.results import Result
 from raftkv.machines.rows import pack_u64
+from raftkv.machines.shardkv.changes import journals
+from raftkv.machines.shardkv.changes.journals import Journals
+from raftkv.machines.shardkv.keys import clearing
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.protocol.requests.reads import Gets
 from raftkv.protocol.runtime.wall_clock import wall_clock
 from raftkv.sim.nemesis import failpoints as stalls

@@ -14,8 +14,8 @@ from raftkv.client.watch import stream
 from raftkv.client.watch.polls import Polls, PollState
 from raftkv.daemons.shardkv.watches.progress import WatchProgress
 from raftkv.daemons.shardkv.watches.requests import Watches
-from raftkv.machines.group.history import KIND, LEFT, UNKNOWN, History
-from raftkv.machines.group.watch_reads import WatchReads
+from raftkv.machines.shardkv.changes.history import KIND, LEFT, UNKNOWN, History
+from raftkv.machines.shardkv.changes.watch_reads import WatchReads
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
 

@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 
-from raftkv.machines.group.shards import META_KEY_BYTES
 from raftkv.machines.rows import DATA_PREFIX, META_PREFIX, unpack_meta
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.shards import META_KEY_BYTES
 from raftkv.salvage.copies import Copy, Workspace, read_identity
 from raftkv.salvage.sources import Source
 from raftkv.salvage.survivors import machine_of

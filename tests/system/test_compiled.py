@@ -74,8 +74,8 @@ def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: s
 
 SHARING_A_CACHE = """
 import abc, importlib, sys
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.salvage.uncertainty import UncertainMachine
 
 print(issubclass(UncertainMachine, ShardMapMachine), issubclass(UncertainMachine, KvMachine))

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client.sync import SyncRaftKV
-from raftkv.machines.group.locks import LOCK_MS
+from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.frames import encode_body

@@ -1,6 +1,6 @@
 """The ranges that a transaction has scanned: reads them, overlays its own writes, and validates them.
 
-`machines/group/range_checks.py` explains the rules. A scan is fetched whole before it yields anything, so a range that
+`machines/shardkv/transactions/range_checks.py` explains the rules. A scan is fetched whole before it yields anything, so a range that
 is too large fails early, and writes during the iteration don't change it.
 """
 

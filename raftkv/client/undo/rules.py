@@ -67,7 +67,7 @@ def decoded(kind: type[T], body: Any) -> T:
 
 
 async def retain(kv: RaftKV, prefix: bytes, keep_s: float | timedelta | None) -> bool:
-    """See `RaftKV.retain`, and `machines/group/journals.py` for the two rounds."""
+    """See `RaftKV.retain`, and `machines/shardkv/changes/journals.py` for the two rounds."""
     keep_ms = 0 if keep_s is None else _as_keep_ms(keep_s)
     if len(prefix) > RETAINED_PREFIX_BYTES_MAX:
         raise TooLarge("a retained prefix", RETAINED_PREFIX_BYTES_MAX)

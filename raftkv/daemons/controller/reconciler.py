@@ -25,7 +25,7 @@ from raftkv.daemons.replica.proposals import caught_up, propose
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.controller import UpdateNodeTable, UpdatePermits
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.nodes import operations, permits
 from raftkv.machines.nodes.facts import SILENT_S, ClusterFacts, Facts
 from raftkv.machines.nodes.observer import Observer

@@ -29,7 +29,7 @@ from raftkv.machines.commands.controller import (
     DeclareLost,
     SetAuthMode,
 )
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.protocol.errors import BadRequest, Busy, NoSuchGroup, RaftKVError
 from raftkv.protocol.levels import SECURE_LEVEL
 from raftkv.protocol.node_records import SHARDKV

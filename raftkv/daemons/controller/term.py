@@ -13,7 +13,7 @@ from raftkv.machines.commands.controller import (
     InitClosedCluster,
     InitCluster,
 )
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import ID_BYTES
 

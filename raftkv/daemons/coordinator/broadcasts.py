@@ -18,8 +18,8 @@ from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnResolve, TxnVote
-from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.shard_map import NO_GROUP
+from raftkv.machines.shardkv.transactions.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavailable, WrongGroup

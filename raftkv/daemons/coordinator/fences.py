@@ -20,7 +20,7 @@ from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.replica.proposals import propose
 from raftkv.machines.commands.coordinator import End, Fence, Settle, Unfence
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.group.participants import YES
+from raftkv.machines.shardkv.transactions.participants import YES
 from raftkv.protocol.errors import RaftKVError
 
 END_DELAY_S = 0.02

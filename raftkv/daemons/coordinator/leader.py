@@ -15,8 +15,8 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
-from raftkv.machines.group.participants import FORGOTTEN, YES
 from raftkv.machines.results import RETURNED, Result, raise_if_refused
+from raftkv.machines.shardkv.transactions.participants import FORGOTTEN, YES
 from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Expired, RaftKVError
 

@@ -13,7 +13,7 @@ from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN
 from raftkv.daemons.coordinator.leader import Leader, is_forgotten
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.group.participants import YES
+from raftkv.machines.shardkv.transactions.participants import YES
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, WrongGroup
 from raftkv.protocol.replies.transactions import State

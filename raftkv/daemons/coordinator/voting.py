@@ -19,7 +19,7 @@ from raftkv.daemons.coordinator.broadcasts import Broadcast, Groups, StateReques
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnProbe, TxnVote
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, VOTED, YES
+from raftkv.machines.shardkv.transactions.participants import COMMITTED, FORGOTTEN, NO, VOTED, YES
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Expired, OutcomeUnknown, RaftKVError, TooLarge
 
 

@@ -12,16 +12,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.collections.editor import generation_of
-from raftkv.machines.group.keyspace import SKIPS_MAX, key_of, row_range
 from raftkv.machines.rows import KIND_PAGE, owner_id, prefix_end
+from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX, key_of, row_range
 from raftkv.machines.slots import hash_tag
 from raftkv.protocol.replies.inspection import LARGEST_KEYS, SizeReply
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import ReadPlan
 
 if TYPE_CHECKING:
-    from raftkv.machines.group.keyspace import Keyspace
-    from raftkv.machines.group.shards import Shard
+    from raftkv.machines.shardkv.keys.keyspace import Keyspace
+    from raftkv.machines.shardkv.shards import Shard
     from raftkv.storage.engine import RowSource
 
 STEP_BYTES: Final = 1 << 20

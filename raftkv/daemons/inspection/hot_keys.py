@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftkv.machines.group.key_samples import KeySample
+from raftkv.machines.shardkv.keys.key_samples import KeySample
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.replies.inspection import HOT_KEYS_MAX, HotKey, HotReply
@@ -14,7 +14,7 @@ from raftkv.protocol.requests.inspection import InspectHot
 if TYPE_CHECKING:
     from raftkv.daemons.client_connection import ClientConnection
     from raftkv.daemons.tasks import Tasks
-    from raftkv.machines.group.shards import Shards
+    from raftkv.machines.shardkv.shards import Shards
 
 SAMPLES_MAX: Final = 4
 """How many samples a replica takes at the same time. Each adds to the cost of every request."""

@@ -12,7 +12,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.replies.inspection import RoomReply, SizeReply
 from raftkv.protocol.requests.inspection import InspectSizes

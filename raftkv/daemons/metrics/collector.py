@@ -23,10 +23,10 @@ from raftkv.daemons.metrics.meters import MeteredEngine, Meters
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.shardkv.term import Totals
 from raftkv.daemons.unformed import ROLE_REQUESTS
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BY_CODE, NotLeader
 from raftkv.protocol.messages import Verb

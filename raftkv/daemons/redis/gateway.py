@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.tasks import Tasks
-    from raftkv.machines.kv import KvMachine
+    from raftkv.machines.shardkv.machine import KvMachine
     from raftkv.storage.store import Store
 
 BROADCAST_TIMEOUT_S = 1.0

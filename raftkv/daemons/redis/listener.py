@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.tasks import Tasks
-    from raftkv.machines.kv import KvMachine
+    from raftkv.machines.shardkv.machine import KvMachine
     from raftkv.protocol.replies.nodes import Origin
     from raftkv.protocol.transport.holdings import Holdings
     from raftkv.protocol.transport.strangers import Strangers

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.sections import PREFIX_BYTES
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy, Expired, RaftKVError, Unavailable
 from raftkv.protocol.requests.backups import (
     DESCRIBE_WAIT_S,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.histogram import SYNC_BOUNDS_S, Histogram
-from raftkv.machines.group.keyspace import SKIPS_MAX
+from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.limits import SCAN_PAIRS_MAX
 from raftkv.storage.engine import ScanHint

@@ -20,7 +20,7 @@ from itertools import islice, takewhile
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.decisions import Decisions
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
+from raftkv.machines.shardkv.machine import KvMachine
 
 DELAY_S = 0.01
 """How long a decision waits at most for another command. It doesn't wait while a request here needs its keys."""

@@ -15,10 +15,10 @@ from raftkv.machines.collections.operations import Operation
 from raftkv.machines.commands import keys
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.transactions import WithParts
-from raftkv.machines.group.journals import is_retained
-from raftkv.machines.group.keyspace import key_of
-from raftkv.machines.group.slices import plan_slice
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.changes.journals import is_retained
+from raftkv.machines.shardkv.keys.keyspace import key_of
+from raftkv.machines.shardkv.keys.slices import plan_slice
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import LONG_QUEUE_BYTES, LONG_QUEUE_ELEMENTS, SMALL_WRITE_BYTES
 from raftkv.storage.engine import Overlay, StorageEngine

@@ -24,7 +24,7 @@ from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import ExpireIf
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.replies.migration import DiskRoom, decode_room_reply

@@ -23,9 +23,9 @@ from raftkv.daemons.shardkv.journals import EntryClock
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import EXTEND, Clear, PrefixWrite
 from raftkv.machines.commands.transactions import TxnDecide
-from raftkv.machines.group.journals import is_retained
-from raftkv.machines.group.keyspace import locate
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.changes.journals import is_retained
+from raftkv.machines.shardkv.keys.keyspace import locate
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.error_texts import CLEARS_RETAINED, REPLACED_RETAINED
 from raftkv.protocol.errors import BadRequest, RaftKVError, TooLarge
 from raftkv.protocol.limits import SLICE_BYTES_MAX, VALUE_BYTES_MAX

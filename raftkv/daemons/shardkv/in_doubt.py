@@ -16,7 +16,7 @@ from raftkv.daemons.context import Context
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.replica.proposals import submit
 from raftkv.machines.commands.transactions import TxnDecide
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.replies.in_doubt import decode_states_reply
 from raftkv.protocol.replies.transactions import State

@@ -13,8 +13,8 @@ from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.replica.proposals import submit
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.maintenance import Trim, WallTime
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.runtime.wall_clock import wall_clock
 
 ROUND_GAP_S: Final = 1.0

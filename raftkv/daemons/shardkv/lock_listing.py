@@ -18,11 +18,11 @@ from raftkv.daemons.shardkv.lock_holders import Description
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.group.keyspace import SKIPS_MAX
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import expiry_key, prefix_end, split_expiry_key
+from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.replies.locks import (

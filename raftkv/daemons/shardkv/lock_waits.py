@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Hashable, Sequence
 
 from raftkv.daemons.inspection.traces import Trace
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 
 WAITING_MAX = 4_096

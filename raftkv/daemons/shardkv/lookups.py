@@ -12,10 +12,10 @@ from typing import Any
 import msgpack
 
 from raftkv.machines.collections.operations import decode_operations
-from raftkv.machines.group.journal_reads import read_journal, read_rules
-from raftkv.machines.group.keyspace import SKIPS_MAX, as_string
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
+from raftkv.machines.shardkv.changes.journal_reads import read_journal, read_rules
+from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX, as_string
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Locked, WrongGroup, WrongType
 from raftkv.protocol.limits import SCAN_BYTES_MAX

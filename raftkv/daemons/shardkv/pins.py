@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, SnapshotLost
 from raftkv.protocol.limits import PIN_IDLE_S, PIN_RENEWAL_S, PINNED_BYTES_MAX, PINS_MAX
 from raftkv.protocol.requests.pins import (

@@ -1,6 +1,6 @@
 """Removes expired keys on time: the leader logs a `Purge` command when the next key is due.
 
-Only the timestamps of log entries determine expiry (machines/group/expiry.py), so no key would expire in a group
+Only the timestamps of log entries determine expiry (machines/shardkv/keys/expiry.py), so no key would expire in a group
 without writes. The purge entry both advances group time and removes the key.
 
 While any key has an expiry time and nothing else is logged, the leader logs an empty entry (a *tick*) every second. A
@@ -15,8 +15,8 @@ from typing import Any
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.maintenance import Purge
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import RETURNED
+from raftkv.machines.shardkv.machine import KvMachine
 
 GAP_S = 0.05
 """The least time between two purges. Keys that expire meanwhile share an entry, and are removed this late at most."""

@@ -18,9 +18,9 @@ from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.machines.group.keyspace import as_string
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
+from raftkv.machines.shardkv.keys.keyspace import as_string
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Locked, RaftKVError, Unavailable, WrongGroup, WrongType

@@ -12,7 +12,7 @@ from typing import Any
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.maintenance import Reap
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import RaftKVError
 
 ROUND_GAP_S = 2.0

@@ -37,7 +37,7 @@ from raftkv.machines.commands.maintenance import ApplyConfig, Purge, Reap, Resto
 from raftkv.machines.commands.migration import MigrationCommand
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses
 from raftkv.machines.commands.transactions import TxnSweep
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import show
 from raftkv.protocol.replies.status import ShardKvStatus
 from raftkv.protocol.requests.cluster import CloseShards

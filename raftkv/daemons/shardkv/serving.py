@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, WrongGroup
 from raftkv.protocol.replies.restores import CLOSED
 

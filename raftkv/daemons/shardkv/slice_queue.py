@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.commands.keys import DeleteSlice
-from raftkv.machines.group.keyspace import SKIPS_MAX
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.limits import SLICE_KEYS_MAX
 from raftkv.storage.store import Store

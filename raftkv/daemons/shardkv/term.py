@@ -17,7 +17,7 @@ from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reaper import reap_orphans
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 
 
 class Totals:

@@ -32,9 +32,9 @@ from raftkv.machines.commands.transactions import (
     WithParts,
 )
 from raftkv.machines.key_ranges import RangeSet, ranges_of
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import ABORTED, CODE, CONFLICT, HOLDER, LOCKED, OK, REASON, raise_if_refused
 from raftkv.machines.rules import WITH_PARTS, check_item_counts, shards_of
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Busy, Locked, RaftKVError, Unavailable
 from raftkv.protocol.replies.status import ClientStatus

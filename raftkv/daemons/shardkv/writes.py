@@ -18,8 +18,8 @@ from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, DeleteIf, DeleteSlice, Operate, Retain, ShardWrite
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import CODE, HOLDER, LOCKED
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX

@@ -1,4 +1,4 @@
-"""The controllers' commands. `machines/controller.py` and `machines/control/` execute them.
+"""The controllers' commands. `machines/controller/machine.py` and `machines/controller/` execute them.
 
 Fields that come from an operator have loose types, so that `machines/rules.py` can say precisely what is wrong.
 """

@@ -1,4 +1,4 @@
-"""Restore progress, as the controllers report it. `machines/group/restores.py` defines the steps."""
+"""Restore progress, as the controllers report it. `machines/shardkv/restores.py` defines the steps."""
 
 from __future__ import annotations
 

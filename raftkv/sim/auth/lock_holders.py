@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftkv.machines.commands.transactions import TxnCommand, TxnHeartbeat, TxnLock
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Denied, RaftKVError

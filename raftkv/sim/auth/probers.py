@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.client.rpc.pool import Pool
 from raftkv.machines.commands.keys import Put
 from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.credentials import Password

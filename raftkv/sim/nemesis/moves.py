@@ -12,7 +12,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.migration import ImportInstall
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import LastGroup, RaftKVError
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.requests.migration import ShardRelease

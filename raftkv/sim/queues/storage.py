@@ -11,8 +11,8 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import Editor, generation_of
 from raftkv.machines.collections.pages import Budget
 from raftkv.machines.commands.base import Command
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, KIND_RECEIPT, kind_of, owner_id, unpack_value
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.sim.commands import Requeued
 from raftkv.sim.process import ObservedKvMachine, rows_under
 from raftkv.storage.engine import Overlay

@@ -20,8 +20,8 @@ import hiredis
 
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES
 from raftkv.machines.collections.trimming import REBUILD_WORK_BYTES
-from raftkv.machines.group.keyspace import TRACE_BUCKETS
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.keys.keyspace import TRACE_BUCKETS
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.limits import CONFIRM_S
 from raftkv.sim.check.history import Status

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.group.locks import Outcome, outcome_key, unpack_outcome
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import unpack_value
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
+from raftkv.machines.shardkv.transactions.locks import Outcome, outcome_key, unpack_outcome
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership

@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftkv.backup.errors import BackupError
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.machines.slots import shard_of
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.findings import Findings, examine

@@ -18,10 +18,10 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import SET_TTL, Clear, Retain, ShardWrite, WriteRun
 from raftkv.machines.commands.maintenance import Trim
 from raftkv.machines.commands.transactions import TxnCommit, TxnDecide, TxnStep
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.group.journal_rows import POSITION, header_of, pair_of, txn_of
-from raftkv.machines.group.shards import Shard
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.rows import KIND_JOURNAL
+from raftkv.machines.shardkv.changes.journal_rows import POSITION, header_of, pair_of, txn_of
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.protocol.replies.journals import WAS_STRING
 from raftkv.sim.loop import UNIX_EPOCH_S
 from raftkv.sim.process import DaemonProcess, ObservedKvMachine, rows_under

@@ -13,8 +13,8 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import ExpireIf, Operate
 from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.machines.group.locks import Prepared
 from raftkv.machines.records import item_from_wire
+from raftkv.machines.shardkv.transactions.locks import Prepared
 from raftkv.sim.commands import Requeued
 
 _ADDITIONS: Final = {op.HASH_PUT: "hset", op.HASH_INCR: "hincrby", op.SET_ADD: "sadd", op.STREAM_ADD: "xadd"}

@@ -20,9 +20,9 @@ from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, ExpireIf, Operate, PutExpiring
 from raftkv.machines.commands.maintenance import ApplyConfig, ApplyConfigWithLoss, Purge, RestoreOpen
-from raftkv.machines.group.locks import Prepared
-from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import expiry_of, kind_of, unpack_value
+from raftkv.machines.shardkv.shards import Shard
+from raftkv.machines.shardkv.transactions.locks import Prepared
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import ObservedKvMachine, rows_under
 from raftkv.sim.watch.operations import event_names, operations_on

@@ -15,7 +15,7 @@ from raftkv.client.rpc.retry import Call, brief
 from raftkv.client.watch.cursors import Cursor
 from raftkv.client.watch.polls import Polls, PollState, Reply, Unlisted
 from raftkv.client.watch.stream import Watch, _Feed
-from raftkv.machines.group.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
+from raftkv.machines.shardkv.changes.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
 from raftkv.protocol.errors import NotLeader
 from raftkv.protocol.replies.watches import GONE
 from raftkv.sim.probes import Probes

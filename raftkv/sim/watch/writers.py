@@ -8,7 +8,7 @@ from itertools import count
 from typing import Final
 
 from raftkv.client.kv import RaftKV
-from raftkv.machines.group.history import LARGE_BYTES_MIN
+from raftkv.machines.shardkv.changes.history import LARGE_BYTES_MIN
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import TooLarge, VersionMismatch
 from raftkv.protocol.limits import VALUE_BYTES_MAX

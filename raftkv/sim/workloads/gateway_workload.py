@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from raftkv.machines.group.clearing import FEW_KEYS_MAX
+from raftkv.machines.shardkv.keys.clearing import FEW_KEYS_MAX
 from raftkv.protocol.errors import RaftKVError
 from raftkv.sim.probes import Probes
 from raftkv.sim.workloads.redis_user import Gateways

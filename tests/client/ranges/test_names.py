@@ -9,7 +9,7 @@ import pytest
 from raftkv.client.collections import Collections
 from raftkv.client.ranges.scan import Scanner
 from raftkv.machines.collections import operations as op
-from raftkv.machines.group import range_reads
+from raftkv.machines.shardkv.keys import ranges as range_reads
 from raftkv.protocol.errors import BadRequest
 from tests.daemons.coordinator.rig import TxnRig
 

@@ -16,7 +16,7 @@ import pytest
 from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn_status import TxnStatus
-from raftkv.machines.group.locks import LOCK_MS
+from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import apply_and_reset, first, on_verb
 from tests.client.txn_fakes import COORDINATORS, TxnCluster, key_at, with_txn_cluster

@@ -14,7 +14,7 @@ from raftkv import NotRetained, UndoConflict, Undone, UndoRefused
 from raftkv.client.ranges.scan import Scanner
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.undo import prefixes, steps
-from raftkv.machines.group.clearing import FEW_KEYS_MAX
+from raftkv.machines.shardkv.keys.clearing import FEW_KEYS_MAX
 from tests.client.clients import blocking, kv, other  # noqa: F401
 from tests.waiting import HANG_S, wait_until
 

@@ -11,7 +11,7 @@ from raftkv.client.collections import Collections
 from raftkv.client.watch.polls import _reply
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.events import EVENTS, event_of
-from raftkv.machines.group.history import LARGE_BYTES_MIN
+from raftkv.machines.shardkv.changes.history import LARGE_BYTES_MIN
 from raftkv.protocol.replies.watches import COLLECTION, CURRENT
 from tests.client.watch.rig import Watcher, WatchRig
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.map_follower import QUIET_S
-from raftkv.machines.group.locks import LOCK_MS
+from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, Unavailable
 from raftkv.protocol.limits import NUMBER_MAX, TIMESTAMP_AHEAD_MS_MAX

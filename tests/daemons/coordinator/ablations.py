@@ -13,7 +13,7 @@ from raftkv.daemons.coordinator.outages import Outages
 from raftkv.daemons.coordinator.takeover import Takeover
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.group.participants import COMMITTED, NO
+from raftkv.machines.shardkv.transactions.participants import COMMITTED, NO
 
 # ---- two-phase commit
 

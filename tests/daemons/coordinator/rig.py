@@ -13,7 +13,7 @@ from raftkv.client.txn_status import TxnStatus
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.group_calls import GroupCalls
-from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid

@@ -13,8 +13,8 @@ import pytest
 
 from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.shardkv import lock_waits
-from raftkv.machines.group.locks import LOCK_MS
 from raftkv.machines.revisions import ABSENT_MARK
+from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import (

@@ -16,9 +16,9 @@ from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.daemons.shardkv import decisions
 from raftkv.machines import coordinator, sweeps
-from raftkv.machines.group import participants
-from raftkv.machines.group.participants import VOTED
 from raftkv.machines.rows import KIND_OUTCOME
+from raftkv.machines.shardkv.transactions import participants
+from raftkv.machines.shardkv.transactions.participants import VOTED
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict, Expired
 from raftkv.protocol.limits import ID_BYTES

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftkv.daemons.inspection.census import TAGS_KEPT, Census
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import KIND_PAGE, Incarnation, ShardMeta, owner_id, pack_u64, pack_value
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.storage.rocks.engine import RocksEngine
 
 SHARD = Shard(0, ShardMeta(ShardState.SERVING, Incarnation(1, 0), 0, 0, 0), 3)

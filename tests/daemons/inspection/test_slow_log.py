@@ -11,7 +11,7 @@ from raftkv.daemons.inspection.slow_log import RECORDS_DEFAULT, RECORDS_PER_S_MA
 from raftkv.daemons.inspection.traces import Trace
 from raftkv.daemons.redis.execution.jobs import PipelineJob
 from raftkv.daemons.replica.timeline import LATE_S, PROBE_S, Timeline
-from raftkv.machines.group.key_samples import KeySample
+from raftkv.machines.shardkv.keys.key_samples import KeySample
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.users import Permissions
 from tests.daemons.redis.rig import admitted, decoded, many, on_a_leader

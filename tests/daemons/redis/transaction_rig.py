@@ -18,7 +18,7 @@ from raftkv.daemons.redis.scripting.pool import Pool
 from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.daemons.redis.scripting.sources import sha_of
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.group.key_samples import KeySamples
+from raftkv.machines.shardkv.keys.key_samples import KeySamples
 from raftkv.protocol.timeouts import REDIS_S_DEFAULT
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.replica import applying, prefetch
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.sim.process import SimEngine
 from tests.daemons.coordinator.rig import TxnRig
 from tests.wire import TXN_COMMIT, TXN_LOCK

@@ -10,7 +10,7 @@ import pytest
 from raftkv.daemons.replica import prefetch
 from raftkv.daemons.replica.prefetch import Prefetcher
 from raftkv.daemons.replica.timeline import Timeline
-from raftkv.machines.group.read_plans import PageLoader
+from raftkv.machines.shardkv.read_plans import PageLoader
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import HEAD, VALUE, ReadPlan
@@ -71,7 +71,7 @@ def test_a_step_fetches_a_row_only_once(engine):
 
 
 def test_dry_runs_end_at_the_plans_size_limit(engine, monkeypatch):
-    monkeypatch.setattr("raftkv.machines.group.read_plans.page_key", lambda *_: KEYS[0])
+    monkeypatch.setattr("raftkv.machines.shardkv.read_plans.page_key", lambda *_: KEYS[0])
     plan, runs = ReadPlan((), VALUE, 4 * ROW_BYTES), []
 
     def dry_run(number, rows):

@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.daemons.shardkv import advisory_locks
 from raftkv.daemons.shardkv.advisory_locks import BLOCKED_S_MAX, CHECK_S, HOLD_S_MAX, OVERTAKEN_MAX, AdvisoryLocks
-from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.records import Found
+from raftkv.machines.shardkv.keys.key_samples import KeySamples
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from tests.virtual import run_virtual

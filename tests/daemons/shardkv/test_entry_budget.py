@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.machines.commands.keys import REMOVE, Append, Clear, Delete, DeleteSlice, Put, Retain, RunStep, WriteRun
 from raftkv.machines.commands.transactions import TxnCommit, TxnDecide, TxnVote
-from raftkv.machines.group.journal_rows import header_of
+from raftkv.machines.shardkv.changes.journal_rows import header_of
 from raftkv.protocol.error_texts import CLEARS_RETAINED
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.parts import Part

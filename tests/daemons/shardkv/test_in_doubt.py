@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 from raftkv.daemons.context import Context
 from raftkv.daemons.shardkv import in_doubt
-from tests.machines.group.participant_rig import ONE, S1, S2, TWO, A, B, group, part
+from tests.machines.shardkv.participant_rig import ONE, S1, S2, TWO, A, B, group, part
 from tests.wire import TXN_DECIDE, TXN_VOTE, CoordinateOp
 
 

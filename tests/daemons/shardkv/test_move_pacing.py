@@ -9,7 +9,7 @@ import pytest
 from raftkv.daemons.replica.delays import BASE_PERIOD_MS, TARGET_MS, QueueingDelay
 from raftkv.daemons.shardkv.migration.pacing import MEASURED_S, NormalLoad
 from raftkv.daemons.shardkv.migration.pages import Copier
-from raftkv.machines.group.exports import PAGE_BYTES_MAX
+from raftkv.machines.shardkv.migration.exports import PAGE_BYTES_MAX
 from tests.virtual import run_virtual
 
 

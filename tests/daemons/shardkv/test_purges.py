@@ -7,7 +7,7 @@ from typing import Any
 
 from raftkv.daemons.shardkv import purges
 from raftkv.daemons.shardkv.purges import Purges
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.raft.entry import EntryKind
 from tests.daemons.rig import CLIENT, Rig
 from tests.virtual import run_virtual

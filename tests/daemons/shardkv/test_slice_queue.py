@@ -15,7 +15,7 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.errors import Busy, NotLeader
 from raftkv.protocol.limits import SLICE_KEYS_MAX
-from tests.machines.group.range_rig import KEYS, Filled, stop_at
+from tests.machines.shardkv.range_rig import KEYS, Filled, stop_at
 from tests.virtual import run_virtual
 
 STEP_S = 0.002

@@ -10,13 +10,13 @@ import msgpack
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import KIND_CHANGE_LIST
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from tests.machines.group.move_rig import KEYS, SHARD, Group
+from tests.machines.shardkv.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client
 from tests.wire import IMPORT_INSTALL, OPERATE, PURGE, REAP, TXN_COMMIT, TXN_DECIDE, TXN_PREPARE
 

@@ -31,8 +31,7 @@ from raftkv.daemons.shardkv import disk_demands, disk_reserve
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState, Stage
 from raftkv.machines.collections.operations import BY_CONSUMER, QUIET
-from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.nodes import (
     bookkeeping,
     facts,
@@ -49,6 +48,7 @@ from raftkv.machines.nodes.book import NodeBook
 from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.targets import Targets
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import NotLeader
 from raftkv.protocol.node_records import AssignmentState, Change, GroupState
 from raftkv.protocol.replies.nodes import Fault

@@ -214,7 +214,7 @@ async def plan(session: Session, call: Call) -> Result:
         raise UsageError("Plan: --by and --duration apply only to Plan Balance")
     joining = await _joining_groups(session, call, words) if change == "join" else {}
     leaving = parse_gids(words) if change == "leave" else []
-    from raftkv.machines.control.balance import moves, rebalance
+    from raftkv.machines.controller.balance import moves, rebalance
     from raftkv.protocol.errors import GroupExists, NoSuchGroup
 
     latest = await session.controllers(call.options).query()

@@ -59,8 +59,8 @@ if TYPE_CHECKING:
     from raftkv.daemons.replica.waiting import Deliver
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
-    from raftkv.machines.group.key_samples import KeySamples
-    from raftkv.machines.kv import KvMachine
+    from raftkv.machines.shardkv.keys.key_samples import KeySamples
+    from raftkv.machines.shardkv.machine import KvMachine
     from raftkv.storage.store import Store
 
 LEADER_POLL_S: Final = 0.05

@@ -7,11 +7,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.daemons.redis.execution.view import View
-from raftkv.machines.group.read_plans import PageLoader, has_pages
+from raftkv.machines.shardkv.read_plans import PageLoader, has_pages
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.wire.parser import Request
-    from raftkv.machines.kv import KvMachine
+    from raftkv.machines.shardkv.machine import KvMachine
     from raftkv.storage.engine import RowSource
     from raftkv.storage.read_plan import ReadPlan
 

@@ -2,7 +2,7 @@
 
 A command on keys reads and writes only its view. A store then commits `changes`, provided that no loaded key has been
 written in the meantime. A collection that was only written, and not inspected, is the exception: it may have been
-written, as long as its operations still give the same replies (`machines/group/collection_writes.py`).
+written, as long as its operations still give the same replies (`machines/shardkv/keys/collection_writes.py`).
 """
 
 from __future__ import annotations

@@ -16,10 +16,10 @@ from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.migration import ExportList, ExportRelease, FreezeShard
-from raftkv.machines.group.exports import PAGE_BYTES_MAX
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.migration.exports import PAGE_BYTES_MAX
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.requests.migration import (
     ShardChanges,

@@ -5,7 +5,7 @@
    serves the shard.
 3. It tells the source to *release* (delete) its copy.
 
-The two groups' logs determine every step (machines/group/imports.py, machines/group/exports.py). The leader reads the
+The two groups' logs determine every step (machines/shardkv/migration/imports.py, machines/shardkv/migration/exports.py). The leader reads the
 progress from its state machine before each step, so a new leader simply resumes. After an error it waits and retries
 the step. No error or timeout from another group stops this daemon, or migrations from other groups.
 
@@ -31,9 +31,9 @@ from raftkv.daemons.shardkv.migration.room import Room
 from raftkv.daemons.shardkv.migration.state import Move, Urgency
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.migration import ImportDrop, ImportReleased, ImportStart, RequestHandoff
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import ImportProgress, Incarnation
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import ListLost, NotHolder, RaftKVError, Superseded, Unavailable
 from raftkv.protocol.replies.migration import decode_list_reply
 from raftkv.protocol.replies.status import MoveStatus

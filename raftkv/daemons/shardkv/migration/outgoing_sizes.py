@@ -10,10 +10,10 @@ import logging
 from contextlib import suppress
 
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.group.shards import Shard, Shards
 from raftkv.machines.rows import prefix_end
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.shards import Shard, Shards
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from raftkv.machines.group.exports import PAGE_BYTES_MAX
+from raftkv.machines.shardkv.migration.exports import PAGE_BYTES_MAX
 from raftkv.protocol.replies.migration import BATCH_BYTES_MAX
 
 WINDOW_BYTES_MAX = 2 * 1024 * 1024

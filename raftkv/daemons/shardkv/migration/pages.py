@@ -29,9 +29,9 @@ from raftkv.daemons.shardkv.migration.room import Room
 from raftkv.daemons.shardkv.migration.state import Move, Urgency
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.migration import ImportChunk, ImportInstall
-from raftkv.machines.group.exports import PAGE_BYTES_MAX
 from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.machines.rows import ImportProgress, Incarnation
+from raftkv.machines.shardkv.migration.exports import PAGE_BYTES_MAX
 from raftkv.protocol.errors import RaftKVError, Unavailable, from_result
 from raftkv.protocol.replies.migration import (
     BATCH_BYTES_MAX,

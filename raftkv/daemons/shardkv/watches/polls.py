@@ -16,9 +16,9 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watches.parked_polls import ParkedPolls, Poll
 from raftkv.daemons.shardkv.watches.progress import WatchProgress
-from raftkv.machines.group.history import position_after
-from raftkv.machines.group.watch_reads import EXAMINED_MAX, Batch
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.changes.history import position_after
+from raftkv.machines.shardkv.changes.watch_reads import EXAMINED_MAX, Batch
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.limits import WATCH_CONFIRM_S, WATCH_INTERIM_CHANGES_MAX, WATCH_REPLY_BYTES_MAX
 from raftkv.protocol.replies.watches import CONFIRMED, CURRENT, GONE, RESET, STREAMS

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.replies.watches import Filter, PollQuery
 
 

@@ -24,9 +24,9 @@ from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watches.polls import Polls
 from raftkv.daemons.shardkv.watches.progress import WatchProgress
 from raftkv.daemons.shardkv.watches.starts import WatchStarts
-from raftkv.machines.group.history import KEY, KIND, LEFT, POSITION, UNKNOWN, Record, position_after
-from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
+from raftkv.machines.shardkv.changes.history import KEY, KIND, LEFT, POSITION, UNKNOWN, Record, position_after
+from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, ShuttingDown
 from raftkv.protocol.limits import WATCH_POLLS_MAX
 from raftkv.protocol.replies.watches import DELETE, EXPIRE, TTL, Filter

@@ -12,9 +12,9 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watches.progress import may_write
-from raftkv.machines.group.history import position_after
-from raftkv.machines.group.shards import Shard
-from raftkv.machines.kv import KvMachine
+from raftkv.machines.shardkv.changes.history import position_after
+from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.shardkv.shards import Shard
 from raftkv.protocol.errors import Locked, RaftKVError
 from raftkv.protocol.replies.watches import Filter, bitmap
 from raftkv.protocol.requests.reads import FOLLOWER_OK

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.cli.commands.admin.shards import balance_plan
 from raftkv.cli.commands.admin.shards.balance_plan import Move, plan_moves, totals_of
-from raftkv.machines.control.balance import rebalance
+from raftkv.machines.controller.balance import rebalance
 from raftkv.machines.slots import shard_of
 from tests.cli.commands.sharded import zipf
 

@@ -13,7 +13,7 @@ from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.health_forms import HEALTH
 from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
 from raftkv.client.members import Group
-from raftkv.machines.control.balance import rebalance
+from raftkv.machines.controller.balance import rebalance
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
 from tests.cli.commands.admin.fake_members import World, member

@@ -12,7 +12,7 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.commands.databases import check_in_database_0, database_prefix
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.words import show_word
-from raftkv.machines.group.receipts import Requeued
+from raftkv.machines.shardkv.keys.receipts import Requeued
 
 KEYS_SHOWN = 20
 SELECTORS = {"only", "key", "all", "shards"}

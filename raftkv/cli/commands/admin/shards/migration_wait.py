@@ -121,7 +121,7 @@ async def wait_for_level(
 
 async def moves_of(client: Controllers, config_num: int) -> Sequence[tuple[int, int, int]]:
     """Return (shard, previous owner, new owner) of each shard that a configuration has reassigned."""
-    from raftkv.machines.control.balance import moves
+    from raftkv.machines.controller.balance import moves
 
     if config_num == 0:
         return []
