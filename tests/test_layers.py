@@ -38,7 +38,7 @@ NOT_IMPORTED_BY = {
     "bench": {"storage", "daemons", "sim"},
 }
 
-ABOVE_CLIENT = ("daemons/redis/",)
+ABOVE_CLIENT = ("redis/",)
 """A front door for other clients forwards what it can't serve through the SDK; nothing else of a daemon does."""
 
 SANS_IO = ("raft", "machines")
@@ -61,7 +61,7 @@ THREADS_ALLOWED = {
     "storage/rocks/writeback.py",
     "protocol/transport/lookup.py",
     "protocol/runtime/native_thread.py",
-    "daemons/log_writer.py",
+    "daemons/process/log_writer.py",
     "client/direct.py",
     "client/hedging.py",
     "client/blocking/runner.py",

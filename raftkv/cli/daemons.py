@@ -323,7 +323,7 @@ def _run(*, supervision: str | None, **options: Any) -> int:
         )
     except (ValueError, BadRequest, Malformed, UsageError) as error:
         raise UsageError(f"{options['role']}: {error}") from None
-    from raftkv.daemons.process import run_daemon
+    from raftkv.daemons.process.main import run_daemon
 
     return int(run_daemon(checked, on_ready=say_ready))
 

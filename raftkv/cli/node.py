@@ -11,10 +11,10 @@ import click
 from raftkv.cli.daemons import AddressesType, controller, coordinator, daemon_options, option, say_ready, shardkv
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.written_path import WrittenPath
-from raftkv.daemons.node.launcher import Launcher
-from raftkv.daemons.node.options import NodeOptions
-from raftkv.daemons.node.process import run_node
 from raftkv.daemons.options import BadOptions
+from raftkv.node.launcher import Launcher
+from raftkv.node.options import NodeOptions
+from raftkv.node.process import run_node
 from raftkv.protocol.errors import BadRequest
 
 _ROLES = (shardkv, controller, coordinator)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from typing import NamedTuple
 
-from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.controller_view import ControllerView
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 

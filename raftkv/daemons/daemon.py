@@ -14,27 +14,27 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.access.exposure import Guard
-from raftkv.daemons.access.logins import Logins
-from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files
-from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
-from raftkv.daemons.controller_view import ControllerView
-from raftkv.daemons.dispatch import Dispatcher
+from raftkv.daemons.bootstrap import Founding
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.founding import Founding
-from raftkv.daemons.inspection.events import EventLog
-from raftkv.daemons.inspection.requests import InspectRequests
-from raftkv.daemons.inspection.slow_log import SlowLog
-from raftkv.daemons.inspection.traces import Clock
-from raftkv.daemons.last_words import DataDamaged, ForGood, last_words
 from raftkv.daemons.member import Member, Role, RoleMachine
+from raftkv.daemons.monitoring.inspection.events import EventLog
+from raftkv.daemons.monitoring.inspection.requests import InspectRequests
+from raftkv.daemons.monitoring.inspection.slow_log import SlowLog
+from raftkv.daemons.monitoring.inspection.traces import Clock
+from raftkv.daemons.monitoring.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
+from raftkv.daemons.process.certificate_watch import certificate_checks, follow_files, followed_files
+from raftkv.daemons.process.fatal import DataDamaged, ForGood, last_words
+from raftkv.daemons.remote.controller_view import ControllerView
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.readiness import DOUBTFUL, Check, readiness
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.service import Service
+from raftkv.daemons.server.access.exposure import Guard
+from raftkv.daemons.server.access.logins import Logins
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers, MakeClient
+from raftkv.daemons.server.dispatch import Dispatcher
+from raftkv.daemons.server.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
-from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
 from raftkv.daemons.unformed import refusing_handlers, unformed_status
 from raftkv.machines.controller.machine import ShardMapMachine
@@ -59,10 +59,10 @@ from raftkv.storage.identity import Identity
 from raftkv.storage.store import Store
 
 if TYPE_CHECKING:
-    from raftkv.daemons.redis.gateway import Gateway
-    from raftkv.daemons.redis.listener import RedisListener
-    from raftkv.daemons.redis.scripting.pool import Launch
     from raftkv.protocol.transport.strangers import Strangers
+    from raftkv.redis.gateway import Gateway
+    from raftkv.redis.listener import RedisListener
+    from raftkv.redis.scripting.pool import Launch
 
 log = logging.getLogger(__name__)
 
@@ -285,7 +285,7 @@ class Daemon:
         await self._until(lambda: self._peers.outbound.all_tried, INTRODUCTION_S_MAX)
 
     async def _listen_to_redis(self, store: Store) -> None:
-        from raftkv.daemons.redis.listener import RedisListener
+        from raftkv.redis.listener import RedisListener
 
         assert isinstance(self.machine, KvMachine)
         rng = random.Random(self._disk.entropy(16))

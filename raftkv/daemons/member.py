@@ -10,20 +10,15 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.daemons.access.exposure import Guard
-from raftkv.daemons.access.freshness import confirm_table, controllers_are_open
-from raftkv.daemons.access.logins import Logins
-from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.context import Context
 from raftkv.daemons.controller.announcement import announce
 from raftkv.daemons.controller.role import ControllerRole
-from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.coordinator.floor_wait import floor_obstacle
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.inspection.events import EventLog
+from raftkv.daemons.monitoring.inspection.events import EventLog
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.relay import Relay
+from raftkv.daemons.remote.controller_view import ControllerView
 from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.floor import Floor
 from raftkv.daemons.replica.lag_probe import LagProbe
@@ -32,6 +27,11 @@ from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.reachability import Reachability
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.scrub import Scrub
+from raftkv.daemons.server.access.exposure import Guard
+from raftkv.daemons.server.access.freshness import confirm_table, controllers_are_open
+from raftkv.daemons.server.access.logins import Logins
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers
+from raftkv.daemons.server.relay import Relay
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller.machine import ShardMapMachine

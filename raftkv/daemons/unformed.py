@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.controller import role as controller
 from raftkv.daemons.controller.reconciler import answer_locally
 from raftkv.daemons.coordinator import role as coordinator
-from raftkv.daemons.dispatch import NOT_BOOTSTRAPPED
-from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.member import RoleMachine
+from raftkv.daemons.monitoring.inspection.hot_keys import HotKeys
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.members import refuse_if_managed
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers
+from raftkv.daemons.server.dispatch import NOT_BOOTSTRAPPED
 from raftkv.daemons.shardkv import role as shardkv
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller.machine import ShardMapMachine

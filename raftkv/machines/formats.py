@@ -29,7 +29,7 @@ FORMATS: Final = (
     Since("storage.wal.format.ENTRY", 3),
     Since("storage.checkpoint.MAGIC", b"RKVSNAP\x01"),
     Since("storage.rocks.engine.TABLE_FORMAT_VERSION", 6),
-    Since("daemons.node.directory.VERSION", 1, 3),
+    Since("node.directory.VERSION", 1, 3),
     # kinds of entries
     Since("raft.entry.EntryKind.COMMANDS", 0),
     Since("raft.entry.EntryKind.NOOP", 1),

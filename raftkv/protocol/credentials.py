@@ -112,7 +112,7 @@ class KeyFile(NamedTuple):
 class ClusterKey:
     """The cluster key; during a rotation, the old and the new one. Any key that both sides hold is accepted.
 
-    Daemons override the other members (`daemons/access/node.py`).
+    Daemons override the other members (`daemons/server/access/node.py`).
     """
 
     def __init__(self, keys: Sequence[bytes], reloader: Reloader[KeyFile] | None = None) -> None:

@@ -1,6 +1,6 @@
 """Simulated machines with one process each. The process may exit and restart, each time as a new *incarnation*.
 
-The machine's clock, disk and address persist. `DaemonProcess` runs a production `Daemon` as daemons/process.py does: it
+The machine's clock, disk and address persist. `DaemonProcess` runs a production `Daemon` as daemons/process/main.py does: it
 exits on a disk failure or an exception in a callback. `ClientProcess` runs a coroutine that uses the SDK.
 """
 
@@ -15,8 +15,8 @@ from typing import Any
 
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.last_words import last_words
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.process.fatal import last_words
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.commands.base import Command
@@ -477,7 +477,7 @@ class DaemonProcess(Process):
         self.exit(text)
 
     def _exception(self, message: str, error: BaseException | None) -> None:
-        """End the daemon if the disk has failed or the exception is a bug, as daemons/process.py does."""
+        """End the daemon if the disk has failed or the exception is a bug, as daemons/process/main.py does."""
         if isinstance(error, StorageError):
             assert self.daemon is not None
             self.daemon.storage_failed(error)

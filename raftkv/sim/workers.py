@@ -12,8 +12,8 @@ from collections import defaultdict
 from contextlib import ExitStack
 from typing import Any
 
-from raftkv.daemons.redis.scripting.messages import Done, Failed, Guessed, framed, read_message
-from raftkv.daemons.redis.scripting.pool import Worker, spawn
+from raftkv.redis.scripting.messages import Done, Failed, Guessed, framed, read_message
+from raftkv.redis.scripting.pool import Worker, spawn
 
 
 class _Process:

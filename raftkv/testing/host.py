@@ -24,10 +24,10 @@ from typing import Any, NoReturn
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
-from raftkv.daemons import garbage
 from raftkv.daemons.daemon import POLL_S, Daemon
-from raftkv.daemons.logs import configure_logging, say_last
 from raftkv.daemons.options import BadOptions, DaemonOptions
+from raftkv.daemons.process import garbage
+from raftkv.daemons.process.logs import configure_logging, say_last
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.errors import RaftKVError

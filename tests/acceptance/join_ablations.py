@@ -4,8 +4,8 @@ import pytest
 
 from raftkv.client.admin import joins
 from raftkv.client.rpc import routing
-from raftkv.daemons.join_addresses import JoinAddresses
-from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.controller.join_addresses import JoinAddresses
+from raftkv.daemons.remote.map_follower import MapFollower
 from raftkv.machines.addresses import Groups
 from raftkv.machines.controller.directory import Directory
 from raftkv.machines.shard_map import ShardMap

@@ -15,7 +15,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute
 from raftkv.cli.session import Session, Settings
 from raftkv.cli.words import split_words
-from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.remote.map_follower import MapFollower
 from raftkv.protocol.errors import BadRequest, GroupExists, RaftKVError
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.process import DaemonProcess

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.daemons.shardkv import in_doubt
+from raftkv.daemons.shardkv.transactions import in_doubt
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from tests.daemons.coordinator.backups import backed_up

@@ -27,7 +27,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[DaemonOptions]:
         on_ready(f"{options.name} is ready")
         return 0
 
-    monkeypatch.setattr("raftkv.daemons.process.run_daemon", run_daemon)
+    monkeypatch.setattr("raftkv.daemons.process.main.run_daemon", run_daemon)
     return runs
 
 

@@ -56,7 +56,7 @@ WITH_PROGRAM_OPTIONS = ("delete --prefix p: --yes", "repair on")
 """All commands of a program share its options and variables, so one line has their rows."""
 STUBBED = (
     "raftkv.cli.node.run_node",
-    "raftkv.daemons.process.run_daemon",
+    "raftkv.daemons.process.main.run_daemon",
     "raftkv.cli.local.cluster.up",
     "raftkv.cli.bench._measure",
 )

@@ -63,7 +63,7 @@ def test_an_interrupt_during_an_import(module: str, program: str, arguments: lis
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("module", ["click", "raftkv.daemons.options", "raftkv.daemons.process"])
+@pytest.mark.parametrize("module", ["click", "raftkv.daemons.options", "raftkv.daemons.process.main"])
 def test_a_daemon_that_is_stopped_during_an_import(module: str, tmp_path: Path) -> None:
     """The kernel's default does nothing to the first process of a container. SIGHUP does nothing to any daemon."""
     options = ("--id", "0", "--listen", NOBODY, "--peers", f"0={NOBODY}", "--data-dir", str(tmp_path / "data"))

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from raftkv.client.transactions import Transaction
-from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
+from raftkv.daemons.shardkv.transactions.advisory_locks import AdvisoryLocks
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Clerk

@@ -20,8 +20,8 @@ from typing import Any
 import raftkv
 from raftkv.cli import catalogue, exit_codes
 from raftkv.client import settings
-from raftkv.daemons.redis.table import SPECS
 from raftkv.http import openapi
+from raftkv.redis.table import SPECS
 from tests.compatibility.old_release import become_the_old_release
 
 FOLDER = Path(__file__).parent / "uses"

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgpack
 
-from raftkv.daemons.inspection.events import EventLog
+from raftkv.daemons.monitoring.inspection.events import EventLog
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.runtime import PeerGroup

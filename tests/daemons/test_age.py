@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from raftkv.client.tasks import gather_ordered
-from raftkv.daemons import map_follower
+from raftkv.daemons.remote import map_follower
 from raftkv.daemons.replica.proposals import submit
 from raftkv.machines import sessions
 from raftkv.machines.rows import prefix_end

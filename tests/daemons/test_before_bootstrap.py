@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.daemons.daemon import Daemon
-from raftkv.daemons.metrics.collector import DaemonCollector
-from raftkv.daemons.metrics.meters import Meters
+from raftkv.daemons.monitoring.metrics.collector import DaemonCollector
+from raftkv.daemons.monitoring.metrics.meters import Meters
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.commands.controller import Join
 from raftkv.machines.commands.keys import Put

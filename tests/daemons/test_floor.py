@@ -150,6 +150,6 @@ def test_majority_raises_its_group_once_the_earlier_voter_is_silent():
 
 def test_child_of_a_node_that_is_too_old_says_what_to_do():
     """Such a node gives its children a pipe instead of a socket."""
-    program = "from raftkv.daemons.supervised import NodePipes; NodePipes()"
+    program = "from raftkv.daemons.process.supervised import NodePipes; NodePipes()"
     ended = subprocess.run([sys.executable, "-c", program], input="", capture_output=True, text=True, check=False)
     assert ended.returncode == os.EX_CONFIG and "too old; stop the node" in ended.stderr

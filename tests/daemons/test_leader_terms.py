@@ -8,7 +8,7 @@ from itertools import count, takewhile
 
 import pytest
 
-from raftkv.daemons.metrics import collector
+from raftkv.daemons.monitoring.metrics import collector
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.unformed import ROLE_REQUESTS

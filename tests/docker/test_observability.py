@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS, as_markdown
+from raftkv.daemons.monitoring.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS, as_markdown
 from tests.docker.stack import COMPOSE, ENVIRONMENT, ROOT
 
 FILES = ROOT / "compose"

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import msgpack
 
-from raftkv.daemons.access.logins import Logins
-from raftkv.daemons.dispatch import Dispatcher
-from raftkv.daemons.inspection.slow_log import SlowLog
-from raftkv.daemons.service import Service
+from raftkv.daemons.monitoring.inspection.slow_log import SlowLog
+from raftkv.daemons.server.access.logins import Logins
+from raftkv.daemons.server.dispatch import Dispatcher
+from raftkv.daemons.server.service import Service
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, Codec
 from raftkv.machines.collections import operations
 from raftkv.machines.commands.base import Invalid
@@ -41,8 +41,8 @@ from raftkv.protocol.requests.watches import WatchPoll
 from raftkv.protocol.transport.connection import Server, _Accepted
 from raftkv.protocol.users import ADMIN, WRITE, Mode, User
 from tests import wire as op
-from tests.daemons.access.requests import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples
-from tests.daemons.access.rig import KEY, packed, read, relayed
+from tests.daemons.server.access.requests import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples
+from tests.daemons.server.access.rig import KEY, packed, read, relayed
 from tests.protocol.raft_samples import GOLDEN, MEMBERSHIP
 from tests.protocol.request_samples import SAMPLES, decoded
 from tests.wire import ReadOp

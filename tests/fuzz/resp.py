@@ -1,6 +1,6 @@
 """RESP requests. However the bytes are split, the fast path must agree with the strict one."""
 
-from raftkv.daemons.redis.wire.parser import ARGUMENT_COST_BYTES, Parser, ProtocolError
+from raftkv.redis.wire.parser import ARGUMENT_COST_BYTES, Parser, ProtocolError
 
 INSTRUMENTED = ("daemons.redis.wire.parser",)
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.redis.commands.strings import parse_int
 from raftkv.machines.commands.keys import Incr, IncrCapped, IncrExpiring, ShardWrite
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN, REPORTED_BYTES_MAX
 from raftkv.machines.results import (
@@ -23,6 +22,7 @@ from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv.redis.commands.strings import parse_int
 from tests.machines.shardkv.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client, DictEngine, read_key
 from tests.wire import (

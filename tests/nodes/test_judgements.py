@@ -9,10 +9,10 @@ import sys
 
 import pytest
 
-from raftkv.daemons.node import seeds
-from raftkv.daemons.node.directory import NodeFile
-from raftkv.daemons.node.hangs import Activity, Silence, activity_of
 from raftkv.daemons.replica.reachability import _Finding, own_fault
+from raftkv.node import seeds
+from raftkv.node.directory import NodeFile
+from raftkv.node.hangs import Activity, Silence, activity_of
 from tests.waiting import wait_until
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftkv.daemons.node.launcher import SUPERVISION_VARIABLE
+from raftkv.node.launcher import SUPERVISION_VARIABLE
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.node_records import FIRST_ASSIGNMENT, NODE_PORTS
 from tests.cli.clusters import BIN, clean_environment
@@ -153,7 +153,7 @@ def test_drain_refuses_to_stop_the_only_replica(cluster: NodeCluster, node: Node
 def test_first_process_reaps_orphans_and_passes_on_signals() -> None:
     program = """if True:
         import os, signal, subprocess, sys, time
-        from raftkv.daemons.node.init_process import fork_if_first
+        from raftkv.node.init_process import fork_if_first
         fork_if_first()
         orphan = int(subprocess.check_output("sleep 0 > /dev/null & echo $!", shell=True))
         while os.path.exists(f"/proc/{orphan}"):

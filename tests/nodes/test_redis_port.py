@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftkv.daemons.node import redis_port
-from raftkv.daemons.node.redis_port import GRACE_S, INTERVAL_S, RESTART_S, RedisPort
 from raftkv.daemons.tasks import Tasks
+from raftkv.node import redis_port
+from raftkv.node.redis_port import GRACE_S, INTERVAL_S, RESTART_S, RedisPort
 from raftkv.protocol.node_records import SHARDKV, AssignmentState
 from raftkv.protocol.replies.nodes import ReplicaStatus
 from tests.virtual import run_virtual

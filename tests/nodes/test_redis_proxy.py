@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftkv.daemons.node.redis_proxy import GRACE_S, RedisProxy
+from raftkv.node.redis_proxy import GRACE_S, RedisProxy
 from raftkv.protocol.errors import ConnectionLost, NoAnswer
 from tests.virtual import run_virtual
 

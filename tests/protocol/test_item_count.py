@@ -10,7 +10,7 @@ from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
 from raftkv.protocol.frames import LENGTH, FrameParser
 from raftkv.protocol.item_count import ITEMS_MAX, UNCOUNTED_BYTES_MAX, check_item_count, check_total_item_count
 from raftkv.protocol.messages import Hello, Verb, hello_array
-from tests.daemons.access.rig import KEY, SecureRig, Wire, read, txn
+from tests.daemons.server.access.rig import KEY, SecureRig, Wire, read, txn
 from tests.virtual import peak_bytes
 from tests.wire import OPERATE, TXN_COMMIT, TXN_VOTE, CoordinateOp, ReadOp
 

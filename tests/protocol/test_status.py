@@ -11,7 +11,7 @@ from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 import pytest
 
 from raftkv.client.admin.status import poll_status, responding
-from raftkv.daemons.status import PUBLIC_STATUS
+from raftkv.daemons.monitoring.status import PUBLIC_STATUS
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.replies import status

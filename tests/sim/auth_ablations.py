@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from raftkv.client.users import Rollout, UserChange
-from raftkv.daemons import dispatch, member
-from raftkv.daemons.access import checks, handshake
-from raftkv.daemons.access.freshness import confirm_table
-from raftkv.daemons.access.logins import Login, Logins
-from raftkv.daemons.map_follower import ControllerPolls, MapFollower
+from raftkv.daemons import member
+from raftkv.daemons.remote.map_follower import ControllerPolls, MapFollower
+from raftkv.daemons.server import dispatch
+from raftkv.daemons.server.access import checks, handshake
+from raftkv.daemons.server.access.freshness import confirm_table
+from raftkv.daemons.server.access.logins import Login, Logins
 from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.transactions import TxnPrepare, TxnVote
 from raftkv.machines.users import UserTable

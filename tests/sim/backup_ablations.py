@@ -18,7 +18,7 @@ from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.writes import WriteQueue
-from raftkv.daemons.shardkv import decisions
+from raftkv.daemons.shardkv.transactions import decisions
 from raftkv.machines.commands.maintenance import RestoreOpen
 from raftkv.machines.controller.restore_book import RestoreBook
 from raftkv.machines.shard_states import ShardState

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons import founding
+from raftkv.daemons import bootstrap as founding
 from raftkv.daemons.replica.peers.discovery import Discovery
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.protocol.errors import ReplicaMustBeReplaced

@@ -12,13 +12,6 @@ import pytest
 
 from raftkv.backup.at_rest import ShardAtRest
 from raftkv.client.collections import Collections
-from raftkv.daemons.node import forwarding
-from raftkv.daemons.node.forwarding import ForwardedClient
-from raftkv.daemons.redis.blocking import BlockingCommands
-from raftkv.daemons.redis.commands.collections import pops
-from raftkv.daemons.redis.execution.operations import OperationStore
-from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
 from raftkv.machines.commands.keys import Operate
@@ -29,8 +22,15 @@ from raftkv.machines.shardkv.keys.collection_writes import CollectionWrites
 from raftkv.machines.shardkv.keys.receipts import Receipts
 from raftkv.machines.shardkv.migration.exports import Exports, Page
 from raftkv.machines.shardkv.transactions.locks import ShardLocks
+from raftkv.node import forwarding
+from raftkv.node.forwarding import ForwardedClient
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.parts import Write
+from raftkv.redis.blocking import BlockingCommands
+from raftkv.redis.commands.collections import pops
+from raftkv.redis.execution.operations import OperationStore
+from raftkv.redis.session.state import Session
+from raftkv.redis.tunnel import Tunnel
 from raftkv.sim.queues import users
 from raftkv.sim.scenario import BackupPlan, Scenario, load
 from tests.sim.ablations import Ablation

@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 
 from raftkv.client.transactions import Transaction
-from raftkv.daemons.redis.execution.command import Command as RedisCommand
-from raftkv.daemons.redis.execution.cursors import Cursors, ScanPosition
-from raftkv.daemons.redis.execution.jobs import WorkerJob
-from raftkv.daemons.redis.execution.local import LocalStore
-from raftkv.daemons.redis.execution.queues import Batch
-from raftkv.daemons.redis.execution.remote import RemoteStore
-from raftkv.daemons.redis.execution.router import Route, Runs
-from raftkv.daemons.redis.execution.scanning import Scanner
-from raftkv.daemons.redis.execution.view import Write
-from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Set, WriteRun
 from raftkv.machines.results import CODE, LOCKED, Result
 from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.redis.execution.command import Command as RedisCommand
+from raftkv.redis.execution.cursors import Cursors, ScanPosition
+from raftkv.redis.execution.jobs import WorkerJob
+from raftkv.redis.execution.local import LocalStore
+from raftkv.redis.execution.queues import Batch
+from raftkv.redis.execution.remote import RemoteStore
+from raftkv.redis.execution.router import Route, Runs
+from raftkv.redis.execution.scanning import Scanner
+from raftkv.redis.execution.view import Write
+from raftkv.redis.pubsub.subscriptions import Subscriptions
 from raftkv.sim.scenario import load
 from raftkv.storage.engine import Overlay
 from tests.patching import Patch

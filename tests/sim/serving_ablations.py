@@ -13,7 +13,7 @@ from raftkv.client.rpc.calls import Caller
 from raftkv.client.rpc.routing import Router
 from raftkv.client.txn.coordinators import Driver
 from raftkv.daemons.coordinator.cuts import Cuts
-from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
+from raftkv.daemons.shardkv.transactions.in_doubt import InDoubtTransactions
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.protocol.node_records import COORDINATOR
 from raftkv.protocol.requests.coordinators import CoordinateRecover

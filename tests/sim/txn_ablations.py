@@ -15,12 +15,12 @@ import pytest
 
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit, _SeveralGroups
-from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import safe_point
 from raftkv.daemons.coordinator import term as coordinator_daemon
 from raftkv.daemons.coordinator.broadcasts import StateRequests
 from raftkv.daemons.coordinator.open_transactions import OpenTransactions
 from raftkv.daemons.coordinator.voting import Ballot
+from raftkv.daemons.remote import map_follower
 from raftkv.machines import coordinator
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.daemons.daemon import Daemon
-from raftkv.daemons.last_words import ForGood
+from raftkv.daemons.process.fatal import ForGood
 from raftkv.raft.actions import HardState
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import CheckFailed, Damaged, EngineFailed, SnapshotDamaged, StateLost

@@ -12,7 +12,7 @@ import pytest
 from raftkv.client.controllers import Controllers
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.users import CHANNEL, SCRIPT, WRITE, names_of
-from tests.daemons.redis.matrix import MATRIX, Grants
+from tests.redis.matrix import MATRIX, Grants
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
 from tests.waiting import HANG_S

@@ -11,13 +11,13 @@ import pytest
 
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.redis.collection_table import SPECS
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.errors import BadRequest, Denied
 from raftkv.protocol.users import ADMIN, READ, SCRIPT, WRITE
-from tests.daemons.redis.collection_matrix import COLLECTION_MATRIX
+from raftkv.redis.collection_table import SPECS
+from tests.redis.collection_matrix import COLLECTION_MATRIX
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
 from tests.system.secured import Secured

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
+from raftkv.daemons.monitoring.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
 from raftkv.machines.collections import operations as op
 from tests.cli.clusters import run
 from tests.nobody import NOBODY
@@ -225,7 +225,7 @@ def test_an_address_that_can_t_be_had_is_one_line(cluster: Cluster, tmp_path: Pa
 @pytest.mark.release
 def test_who_doesn_t_ask_for_metrics_doesn_t_pay_for_the_import() -> None:
     code = (
-        "import sys, raftkv.daemons.process, raftkv.cli.daemons\n"
-        "assert not {'prometheus_client', 'raftkv.daemons.metrics'} & set(sys.modules)"
+        "import sys, raftkv.daemons.process.main, raftkv.cli.daemons\n"
+        "assert not {'prometheus_client', 'raftkv.daemons.monitoring.metrics'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from raftkv.protocol.users import CHANNEL, WRITE
-from tests.daemons.redis.matrix import MATRIX
+from tests.redis.matrix import MATRIX
 from tests.system.resp import Resp
 from tests.system.secured import (
     Secured,

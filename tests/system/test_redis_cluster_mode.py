@@ -16,7 +16,7 @@ import redis
 
 from raftkv.client.controllers import Controllers
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
-from tests.daemons.redis.collection_matrix import COLLECTION_MATRIX
+from tests.redis.collection_matrix import COLLECTION_MATRIX
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp, packed
 from tests.waiting import HANG_S, wait_until

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import redis
 
-from raftkv.daemons.redis.execution.scanning import KEYS_MAX
+from raftkv.redis.execution.scanning import KEYS_MAX
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import TOO_LATE, Resp, packed
 from tests.waiting import HANG_S, attempts, wait_until

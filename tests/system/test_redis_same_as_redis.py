@@ -16,8 +16,8 @@ from typing import Any, BinaryIO
 import hiredis
 import pytest
 
-from raftkv.daemons.redis import collection_table
-from raftkv.daemons.redis.table import SPECS
+from raftkv.redis import collection_table
+from raftkv.redis.table import SPECS
 from tests.system.cluster import Cluster
 from tests.system.redis_commands import (
     SAMPLES,

@@ -25,7 +25,7 @@ def database_prefix(call: Call) -> bytes:
     """Return the prefix of the call's --db, which is empty without one. Raises UsageError."""
     if not (number := call.options.get("db")):
         return b""
-    from raftkv.daemons.redis.execution.databases import PREFIXES
+    from raftkv.redis.execution.databases import PREFIXES
 
     if number >= len(PREFIXES):
         raise UsageError(f"{call.command.name}: --db: there are only the databases 0 to {len(PREFIXES) - 1}")

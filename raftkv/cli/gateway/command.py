@@ -16,7 +16,7 @@ from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, log_opt
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.tls_files import client_ssl
 from raftkv.client.settings import TIMEOUT_S_DEFAULT, TLS_KEYS
-from raftkv.daemons import logs
+from raftkv.daemons.process import logs
 from raftkv.http.limits import IDLE_S_DEFAULT
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.tls import BadTls

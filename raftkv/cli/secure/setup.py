@@ -243,9 +243,9 @@ def _addresses(host: HostFile, listen: str | None, present: Mapping[str, str]) -
 def _check_node(host: HostFile, settings: Mapping[str, str]) -> bool:
     """Check the settings as the node will, and return whether it is in a cluster. Raise ValueError and LocalFailure."""
     from raftkv.cli.secure.authority import names_in
-    from raftkv.daemons.node.directory import NodeDirectory
-    from raftkv.daemons.node.options import NodeOptions
     from raftkv.daemons.options import DaemonOptions
+    from raftkv.node.directory import NodeDirectory
+    from raftkv.node.options import NodeOptions
     from raftkv.storage.disk import OsDisk
     from raftkv.storage.errors import StorageError
 

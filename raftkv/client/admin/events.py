@@ -1,4 +1,4 @@
-"""Merges the event logs of all daemons (`daemons/inspection/events.py`) into one stream.
+"""Merges the event logs of all daemons (`daemons/monitoring/inspection/events.py`) into one stream.
 
 Daemons report ages, which this module converts to the client's clock, so the servers' clocks needn't agree.
 """

@@ -1,6 +1,6 @@
 """Advisory locks for one transaction attempt, which waits for them in queues at the group leaders.
 
-They only reduce conflicts; the commit never relies on them (`daemons/shardkv/advisory_locks.py`).
+They only reduce conflicts; the commit never relies on them (`daemons/shardkv/transactions/advisory_locks.py`).
 """
 
 from __future__ import annotations

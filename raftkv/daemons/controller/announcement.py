@@ -11,8 +11,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 
-from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import named_client
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.transport.channel import Channel
 from raftkv.storage.store import Store

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
 from typing import Literal
 
-from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.server.access.node import node_key
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.replies.nodes import by_hazard

@@ -16,13 +16,13 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.context import Context
 from raftkv.daemons.controller.hazards import HazardKind
-from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import GroupCalls, named_client
 from raftkv.daemons.replica.proposals import caught_up, propose
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.controller import UpdateNodeTable, UpdatePermits
 from raftkv.machines.controller.machine import ShardMapMachine

@@ -14,15 +14,15 @@ from typing import NamedTuple
 
 from msgspec.structs import astuple
 
-from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.context import Context
 from raftkv.daemons.controller.hazards import HazardKind, find_hazards
+from raftkv.daemons.controller.join_addresses import JoinAddresses
+from raftkv.daemons.controller.map_deltas import MapEncoder
 from raftkv.daemons.controller.reconciler import Totals, answer_locally, not_reconciling
 from raftkv.daemons.controller.term import LeaderTerm
-from raftkv.daemons.join_addresses import JoinAddresses
-from raftkv.daemons.map_deltas import MapEncoder
-from raftkv.daemons.map_follower import seats_of
+from raftkv.daemons.remote.map_follower import seats_of
 from raftkv.daemons.replica.proposals import caught_up, submit
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.controller import (
     ControlCommand,

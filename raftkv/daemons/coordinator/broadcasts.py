@@ -15,7 +15,7 @@ from typing import Any
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.outages import REFUSALS, Outages
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnResolve, TxnVote
 from raftkv.machines.shard_map import NO_GROUP

@@ -18,10 +18,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.commit_gate import CommitGate
-from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.remote.group_calls import GroupCalls
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.limits import ID_BYTES, PINS_MAX
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, GroupId

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 
 from raftkv.daemons.context import Context
-from raftkv.daemons.control import known_controllers
-from raftkv.daemons.group_calls import named_client
-from raftkv.daemons.map_follower import open_controller
+from raftkv.daemons.remote.control import known_controllers
+from raftkv.daemons.remote.group_calls import named_client
+from raftkv.daemons.remote.map_follower import open_controller
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import FLOOR, PRESENT, VOTES_LEVEL

@@ -15,12 +15,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN
 from raftkv.daemons.coordinator.leader import Leader, logged_state
 from raftkv.daemons.coordinator.lost_coordinators import LostCoordinators
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, wire_state
 from raftkv.daemons.replica.proposals import submit
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.commands.coordinator import Fence
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import Busy, RaftKVError

@@ -6,8 +6,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator.outages import Outages
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.coordinator import TxnState
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
 from raftkv.protocol.parts import Part

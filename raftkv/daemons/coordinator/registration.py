@@ -11,8 +11,8 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
-from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.config import ConfigReply

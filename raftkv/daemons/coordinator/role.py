@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 
-from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.context import Context
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.open_transactions import wire_state
 from raftkv.daemons.coordinator.term import LeaderTerm
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol.errors import Busy, RaftKVError

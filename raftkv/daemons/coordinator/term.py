@@ -16,8 +16,8 @@ from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.registration import Registration
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
-from raftkv.daemons.group_calls import GroupCalls, named_client
-from raftkv.daemons.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_PER_POLL, ControllerPolls
+from raftkv.daemons.remote.group_calls import GroupCalls, named_client
+from raftkv.daemons.remote.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_PER_POLL, ControllerPolls
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.commands.replicated import AdvanceClusterTime

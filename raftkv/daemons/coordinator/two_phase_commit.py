@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.coordinator.fences import Fences
 from raftkv.daemons.coordinator.leader import Leader
@@ -19,6 +18,7 @@ from raftkv.daemons.coordinator.open_transactions import OPEN_BYTES_MAX, OpenTra
 from raftkv.daemons.coordinator.safe_point import SafePoint
 from raftkv.daemons.coordinator.takeover import Takeover
 from raftkv.daemons.coordinator.voting import Ballot
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.rules import NOT_A_TXID, check_item_counts, refuse_parts
 from raftkv.machines.shard_map import ShardMap

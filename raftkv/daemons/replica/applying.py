@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from raftkv.daemons.last_words import ForGood
+from raftkv.daemons.process.fatal import ForGood
 from raftkv.daemons.replica.prefetch import ROWS_MIN, Prefetcher
 from raftkv.daemons.replica.timeline import Timeline
 from raftkv.machines.commands.base import Command

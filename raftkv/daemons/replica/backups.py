@@ -12,8 +12,8 @@ import logging
 import math
 from collections.abc import Callable
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.machines.shardkv.machine import KvMachine

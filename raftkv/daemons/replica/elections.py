@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.daemons.inspection.events import EventLog
+from raftkv.daemons.monitoring.inspection.events import EventLog
 from raftkv.raft.actions import RoleChanged
 from raftkv.raft.core import Raft
 

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import named_client
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.proposals import caught_up
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address

@@ -14,8 +14,8 @@ from functools import partial
 from heapq import heappop, heappush, heapreplace
 from typing import TYPE_CHECKING, Any, Final, final
 
-from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.histogram import SYNC_BOUNDS_S, Histogram
+from raftkv.daemons.monitoring.histogram import SYNC_BOUNDS_S, Histogram
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.limits import SCAN_PAIRS_MAX

@@ -14,11 +14,11 @@ import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import named_client
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.replies.nodes import Unreachable

@@ -21,9 +21,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftkv.daemons.inspection.events import EventLog
-from raftkv.daemons.last_words import last_words
+from raftkv.daemons.monitoring.inspection.events import EventLog
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.process.fatal import last_words
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.compaction import Compaction

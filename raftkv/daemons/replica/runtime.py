@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from raftkv.daemons.inspection.events import EventLog
+from raftkv.daemons.monitoring.inspection.events import EventLog
 from raftkv.protocol.errors import NotLeader
 from raftkv.raft.core import Raft
 from raftkv.raft.level import Level

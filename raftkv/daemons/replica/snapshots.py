@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
-from raftkv.daemons.last_words import last_words
+from raftkv.daemons.process.fatal import last_words
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.tasks import Tasks

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, final
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.timeline import Batch, Timeline
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.protocol.runtime.long_work import PROGRESS_BYTES, work_done
 
 TURN_BYTES: Final = PROGRESS_BYTES // 5

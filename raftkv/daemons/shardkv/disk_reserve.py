@@ -18,8 +18,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from raftkv.daemons.context import Context
-from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import GroupCalls, named_client
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.machines.commands.base import Command

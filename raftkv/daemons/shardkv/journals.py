@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from raftkv.daemons.controller_view import ControllerView
+from raftkv.daemons.remote.controller_view import ControllerView
 from raftkv.daemons.replica.proposals import submit
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.maintenance import Trim, WallTime

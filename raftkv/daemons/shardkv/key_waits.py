@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.collections.editor import DAMAGED, Editor
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import RaftKVError

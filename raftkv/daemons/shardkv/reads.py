@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.replica.prefetch import ITEM_BYTES, ROWS_MIN, Prefetcher
-from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
-from raftkv.daemons.shardkv.decisions import Decisions
-from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers
 from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.transactions.advisory_locks import AdvisoryLocks
+from raftkv.daemons.shardkv.transactions.decisions import Decisions
+from raftkv.daemons.shardkv.transactions.lock_waits import LockWaits
 from raftkv.machines.records import Found
 from raftkv.machines.shardkv.keys.keyspace import as_string
 from raftkv.machines.shardkv.machine import KvMachine

@@ -11,23 +11,23 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.context import Context
-from raftkv.daemons.inspection.hot_keys import HotKeys
-from raftkv.daemons.inspection.sizes import Sizes
-from raftkv.daemons.shardkv.decisions import Decisions
+from raftkv.daemons.monitoring.inspection.hot_keys import HotKeys
+from raftkv.daemons.monitoring.inspection.sizes import Sizes
+from raftkv.daemons.server.client_connection import ClientConnection, Handlers
 from raftkv.daemons.shardkv.disk_reserve import ReserveState
 from raftkv.daemons.shardkv.entry_budget import EntryBudget
 from raftkv.daemons.shardkv.journals import EntryClock
-from raftkv.daemons.shardkv.lock_listing import LockListing
-from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.migration.exports import ExportRequests
 from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
+from raftkv.daemons.shardkv.named_locks.listing import LockListing
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.reads import ReadRequests
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.term import LeaderTerm, Totals
-from raftkv.daemons.shardkv.transactions import Transactions
+from raftkv.daemons.shardkv.transactions.decisions import Decisions
+from raftkv.daemons.shardkv.transactions.lock_waits import LockWaits
+from raftkv.daemons.shardkv.transactions.requests import Transactions
 from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.machines.codec import GROUP_COMMANDS

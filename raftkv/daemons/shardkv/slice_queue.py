@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX

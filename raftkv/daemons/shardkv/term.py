@@ -6,17 +6,17 @@ from collections import Counter
 from functools import partial
 
 from raftkv.daemons.context import Context
-from raftkv.daemons.histogram import LONG_BOUNDS_S, Histogram
-from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.monitoring.histogram import LONG_BOUNDS_S, Histogram
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.map_follower import MapFollower
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState
-from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.journals import trim_journals
 from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reaper import reap_orphans
+from raftkv.daemons.shardkv.transactions.in_doubt import InDoubtTransactions
 from raftkv.machines.shardkv.machine import KvMachine
 
 

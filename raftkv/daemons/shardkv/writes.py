@@ -8,14 +8,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.controller_view import ControllerView
+from raftkv.daemons.remote.controller_view import ControllerView
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.shardkv.journals import EntryClock
-from raftkv.daemons.shardkv.lock_queues import LockQueues
-from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
+from raftkv.daemons.shardkv.named_locks.queues import LockQueues
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
+from raftkv.daemons.shardkv.transactions.lock_waits import LockWaits
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, DeleteIf, DeleteSlice, Operate, Retain, ShardWrite
 from raftkv.machines.results import CODE, HOLDER, LOCKED

@@ -42,7 +42,7 @@ class ConfigReply(NamedTuple):
     `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
     and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
     `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is. The last item is
-    for clients, and is sent only if there are unconfirmed groups (`daemons/join_addresses.py`).
+    for clients, and is sent only if there are unconfirmed groups (`daemons/controller/join_addresses.py`).
     """
 
     encoded_map: bytes

@@ -25,7 +25,7 @@ class GetConfig(Request):
     """Ask a controller for configuration `num`, or for the latest if that is -1. Reply: a `ConfigReply`.
 
     The controller waits up to `wait_ms` for a configuration above `wait_after`, unless that is -1. If `map_digest`
-    names the map that the caller has, the latest one may come as a delta (`daemons/map_deltas.py`).
+    names the map that the caller has, the latest one may come as a delta (`daemons/controller/map_deltas.py`).
     """
 
     verb = Verb.CONFIG

@@ -1,4 +1,4 @@
-"""GATEWAY requests, which Redis gateways send to each other (`daemons/redis/pubsub/bus.py`).
+"""GATEWAY requests, which Redis gateways send to each other (`redis/pubsub/bus.py`).
 
 `address` is the sender's, and `boot` a random number that identifies its process.
 """

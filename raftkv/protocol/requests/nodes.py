@@ -125,7 +125,7 @@ class DialPeer(NodesRequest, tag=13):
 
 
 class ForwardRedis(NodesRequest, tag=11):
-    """After the reply, the connection is a tunnel for this Redis client (`daemons/redis/tunnel.py`)."""
+    """After the reply, the connection is a tunnel for this Redis client (`redis/tunnel.py`)."""
 
     needs_key = True
 

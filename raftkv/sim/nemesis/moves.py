@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.controllers import Controllers
-from raftkv.daemons.group_calls import GroupCalls, named_client
+from raftkv.daemons.remote.group_calls import GroupCalls, named_client
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.migration import ImportInstall
 from raftkv.machines.shardkv.machine import KvMachine

@@ -10,7 +10,7 @@ from itertools import combinations
 
 from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
-from raftkv.daemons.node.directory import DOWN_SUFFIX
+from raftkv.node.directory import DOWN_SUFFIX
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     SHARDKV,

@@ -9,11 +9,11 @@ import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.daemons.node.node import NodeDaemon
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.nodes.facts import SILENT_S
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.node.node import NodeDaemon
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId
 from raftkv.protocol.replies.nodes import Fault, ReplicaStatus, Report
 from raftkv.raft.invariants import violated

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from raftkv.daemons.last_words import fault_of
-from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import HEARTBEAT_MS_MAX, HEARTBEATS_PER_TIMEOUT_MIN, DaemonOptions
+from raftkv.daemons.process.fatal import fault_of
+from raftkv.node.options import NodeOptions
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV, GroupState
 from raftkv.protocol.replies.nodes import Duties, Fault
 from raftkv.sim.auth.credentials import SeededKey

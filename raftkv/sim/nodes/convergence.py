@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.node.directory import DAMAGED_SUFFIX
-from raftkv.daemons.node.redis_port import INTERVAL_S
 from raftkv.machines.nodes.scaling import coordinators_for
+from raftkv.node.directory import DAMAGED_SUFFIX
+from raftkv.node.redis_port import INTERVAL_S
 from raftkv.protocol.node_records import SHARDKV, AssignmentState, GroupState, NodeState
 from raftkv.sim.network import SimTransport
 from raftkv.sim.nodes.machine import ChildProcess

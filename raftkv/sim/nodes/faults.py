@@ -15,8 +15,8 @@ from typing import NamedTuple, TypeVar
 
 from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
-from raftkv.daemons.node.directory import DOWN_SUFFIX
 from raftkv.machines.nodes.facts import repair_delay_s
+from raftkv.node.directory import DOWN_SUFFIX
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, GroupId, NodeState
 from raftkv.sim.network import cut_between
 from raftkv.sim.nodes.cluster import NodeCluster

@@ -11,11 +11,11 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.controller.reconciler import Reconciler
-from raftkv.daemons.node.directory import DAMAGED_SUFFIX
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.nodes.steps import MembersRequest, Transfers
 from raftkv.machines.nodes.table import Table
+from raftkv.node.directory import DAMAGED_SUFFIX
 from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.node_records import (
     COORDINATOR,

@@ -1,6 +1,6 @@
 """A machine that runs a node. Its processes share power, clock, disk, file locks and ports.
 
-The node and its children are production code. This module stands in for `daemons/node/launcher.py` and its pipes, and
+The node and its children are production code. This module stands in for `node/launcher.py` and its pipes, and
 for the service manager, which restarts a node that has exited.
 """
 
@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, cast
 
 from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.controller.role import ControllerRole
-from raftkv.daemons.last_words import ForGood, fault_of
-from raftkv.daemons.node.directory import WrongDirectory
-from raftkv.daemons.node.hangs import Activity
-from raftkv.daemons.node.node import NodeDaemon
-from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.supervised import replica_status
+from raftkv.daemons.process.fatal import ForGood, fault_of
+from raftkv.daemons.process.supervised import replica_status
+from raftkv.node.directory import WrongDirectory
+from raftkv.node.hangs import Activity
+from raftkv.node.node import NodeDaemon
+from raftkv.node.options import NodeOptions
 from raftkv.protocol.node_records import GroupId
 from raftkv.protocol.replies.nodes import ChildMessage, ReplicaStatus
 from raftkv.sim.disk import Directory, Media, MediaFile, SimDisk
@@ -40,7 +40,7 @@ DATA_DIR = "data"
 FREE_BYTES = 100 << 30
 SPAWN_S = (0.02, 0.4)
 STOP_S_MAX = 12.0
-"""As in daemons/process.py."""
+"""As in daemons/process/main.py."""
 RESTART_S = 1.0
 
 

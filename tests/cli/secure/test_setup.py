@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.secure import authority, node_env, service
-from raftkv.daemons.node.directory import VERSION, NodeFile
+from raftkv.node.directory import VERSION, NodeFile
 from tests.cli.secure.commands import contents, run, set_up
 
 FILE, OTHER = "pki/127.0.0.1.setup", "pki/203.0.113.9.setup"

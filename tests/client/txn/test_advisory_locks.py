@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raftkv.client.transactions import Transaction
-from raftkv.daemons.shardkv import advisory_locks
-from raftkv.daemons.shardkv.advisory_locks import CHECK_S, HOLD_S_MAX
-from raftkv.daemons.shardkv.transactions import Transactions
+from raftkv.daemons.shardkv.transactions import advisory_locks
+from raftkv.daemons.shardkv.transactions.advisory_locks import CHECK_S, HOLD_S_MAX
+from raftkv.daemons.shardkv.transactions.requests import Transactions
 from raftkv.machines.commands.transactions import TxnLock, WithParts
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked

@@ -12,7 +12,7 @@ import msgpack
 from raftkv.client.txn_status import TxnStatus
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
-from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.slots import shard_of

@@ -9,8 +9,8 @@ import pytest
 from raftkv.backup import instant
 from raftkv.daemons.coordinator.logged_commits import LoggedCommits
 from raftkv.daemons.coordinator.registration import Registration
-from raftkv.daemons.group_calls import GroupCalls
-from raftkv.daemons.shardkv import in_doubt
+from raftkv.daemons.remote.group_calls import GroupCalls
+from raftkv.daemons.shardkv.transactions import in_doubt
 from raftkv.machines.commands.transactions import TxnAbort, TxnProbe, TxnSweep, TxnVote
 from raftkv.protocol.errors import Aborted, BadRequest, RaftKVError
 from raftkv.protocol.levels import FLOOR

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.daemons.coordinator import open_transactions, two_phase_commit
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
-from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError
 from raftkv.protocol.replies.transactions import State

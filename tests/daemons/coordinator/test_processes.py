@@ -14,7 +14,7 @@ import pytest
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.txn_status import TxnStatus
-from raftkv.daemons.group_calls import GroupCalls
+from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Unavailable

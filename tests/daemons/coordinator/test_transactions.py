@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.coordinator import open_transactions
-from raftkv.daemons.shardkv import lock_waits
+from raftkv.daemons.shardkv.transactions import lock_waits
 from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.slots import shard_of

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
-from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import safe_point, term
 from raftkv.daemons.coordinator.broadcasts import Broadcast
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.coordinator.voting import Ballot
-from raftkv.daemons.shardkv import decisions
+from raftkv.daemons.remote import map_follower
+from raftkv.daemons.shardkv.transactions import decisions
 from raftkv.machines import coordinator, sweeps
 from raftkv.machines.rows import KIND_OUTCOME
 from raftkv.machines.shardkv.transactions import participants

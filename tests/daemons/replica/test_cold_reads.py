@@ -10,7 +10,7 @@ import pytest
 import raftkv
 from raftkv.client.admin.inspection import inspect
 from raftkv.client.collections import Collections
-from raftkv.daemons.inspection import sizes
+from raftkv.daemons.monitoring.inspection import sizes
 from raftkv.daemons.replica import prefetch
 from raftkv.daemons.replica.turns import Turns
 from raftkv.machines.collections import operations as op

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.daemons.context import Context
-from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.controller_view import ControllerView
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op

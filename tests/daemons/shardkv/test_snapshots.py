@@ -8,7 +8,7 @@ import pytest
 from raftkv.cli.commands.data.exporting import expiry_in_files
 from raftkv.client.attempts import OPTIMISTIC_MAX
 from raftkv.daemons.shardkv import pins
-from raftkv.daemons.shardkv.transactions import Transactions
+from raftkv.daemons.shardkv.transactions.requests import Transactions
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, Conflict, Locked, SnapshotLost, Unavailable
 from raftkv.protocol.limits import PIN_IDLE_S

@@ -16,14 +16,7 @@ from raftkv.client.admin import drain, nodes
 from raftkv.client.rpc import calls
 from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.coordinator import broadcasts
-from raftkv.daemons.node import children, directory, node
-from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
-from raftkv.daemons.node.front import Front
-from raftkv.daemons.node.hangs import Activity, Silence
-from raftkv.daemons.node.redis_port import RedisPort
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.redis import pipeline
-from raftkv.daemons.redis.execution import executor, router
 from raftkv.daemons.replica import reachability
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
@@ -49,12 +42,19 @@ from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.targets import Targets
 from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.node import children, directory, node
+from raftkv.node.directory import NodeDirectory, NodeFile, Recorded
+from raftkv.node.front import Front
+from raftkv.node.hangs import Activity, Silence
+from raftkv.node.redis_port import RedisPort
 from raftkv.protocol.errors import NotLeader
 from raftkv.protocol.node_records import AssignmentState, Change, GroupState
 from raftkv.protocol.replies.nodes import Fault
 from raftkv.protocol.requests.nodes import DialBack, NodeReport
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.peer_link import PeerLink
+from raftkv.redis import pipeline
+from raftkv.redis.execution import executor, router
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, load, parse
 from tests.patching import Patch, returning, setting

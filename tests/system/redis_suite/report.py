@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.daemons.redis.table import find
+from raftkv.redis.table import find
 
 
 class Result(NamedTuple):

@@ -16,7 +16,6 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, DoneSoFar, GrantRow, Result, UserList, UserRow
 from raftkv.client.controllers import Controllers
 from raftkv.client.users import Grant, UserChange, commit_secret, standing
-from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.protocol.credentials import SECRET_PREFIX
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown
 from raftkv.protocol.users import (
@@ -31,6 +30,7 @@ from raftkv.protocol.users import (
     name_problem,
     names_of,
 )
+from raftkv.redis.execution.databases import PREFIXES
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session

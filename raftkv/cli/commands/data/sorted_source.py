@@ -28,9 +28,9 @@ from raftkv.cli.words import show_word
 from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.values import Collection, ExpiringValue, Value
-from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.machines.collections.operations import HASH, SET, SORTED_SET, STREAM
 from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.redis.execution.databases import PREFIXES
 
 if TYPE_CHECKING:
     import sqlite3

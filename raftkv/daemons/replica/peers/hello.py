@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 
-from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
+from raftkv.daemons.server.access.node import node_key
 from raftkv.protocol.limits import PROTOCOL_VERSION
 from raftkv.protocol.messages import Hello
 from raftkv.storage.store import Store

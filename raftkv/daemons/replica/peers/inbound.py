@@ -10,8 +10,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from raftkv.daemons.claims import Claims
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.replica.peers.claims import Claims
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.discovery import Discovery
 from raftkv.daemons.replica.peers.hello import OwnHello

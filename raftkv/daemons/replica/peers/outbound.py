@@ -11,8 +11,8 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from raftkv.daemons.last_words import Rejected
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.process.fatal import Rejected
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.discovery import Discovery

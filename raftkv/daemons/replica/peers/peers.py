@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap, OnFormed
 from raftkv.daemons.replica.peers.directory import Directory
@@ -18,6 +17,7 @@ from raftkv.daemons.replica.peers.transport import Transport
 from raftkv.daemons.replica.peers.versions import Versions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.runtime import PeerGroup
+from raftkv.daemons.server.access.node import node_key
 from raftkv.daemons.tasks import Tasks
 from raftkv.storage.store import Store
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.controller_view import ControllerView
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
 from raftkv.daemons.shardkv.serving import Serving

@@ -22,8 +22,8 @@ from collections.abc import Awaitable
 from typing import Any
 
 from raftkv.daemons.context import Context
-from raftkv.daemons.group_calls import GroupCalls, named_client
-from raftkv.daemons.histogram import Histogram
+from raftkv.daemons.monitoring.histogram import Histogram
+from raftkv.daemons.remote.group_calls import GroupCalls, named_client
 from raftkv.daemons.replica.proposals import caught_up, propose
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
 from raftkv.daemons.shardkv.migration.pages import Copier, Pass

@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 from typing import NamedTuple
 
-from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.nodes.facts import RESERVE_BYTES_MAX

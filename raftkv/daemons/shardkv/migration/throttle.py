@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, final
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.protocol.replies.watches import PollQuery
 from raftkv.protocol.requests.watches import WatchPoll
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watches.parked_polls import ParkedPolls, Poll
 from raftkv.daemons.shardkv.watches.progress import WatchProgress

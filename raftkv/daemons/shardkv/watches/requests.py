@@ -15,12 +15,12 @@ import math
 import random
 from typing import Final
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.shardkv.key_waits import KeyWait, KeyWaits
-from raftkv.daemons.shardkv.lock_holders import LockHolders
-from raftkv.daemons.shardkv.lock_queues import LockQueues, Waiter
-from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.shardkv.named_locks.holders import LockHolders
+from raftkv.daemons.shardkv.named_locks.queues import LockQueues, Waiter
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.transactions.lock_waits import LockWaits
 from raftkv.daemons.shardkv.watches.polls import Polls
 from raftkv.daemons.shardkv.watches.progress import WatchProgress
 from raftkv.daemons.shardkv.watches.starts import WatchStarts

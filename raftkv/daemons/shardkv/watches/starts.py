@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.transactions.lock_waits import LockWaits
 from raftkv.daemons.shardkv.watches.progress import may_write
 from raftkv.machines.shardkv.changes.history import position_after
 from raftkv.machines.shardkv.machine import KvMachine

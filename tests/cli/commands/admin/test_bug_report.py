@@ -15,7 +15,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.protocol.errors import CasMismatch, Conflict, Denied, RaftKVError
 from raftkv.storage.errors import CheckFailed, Corruption, Damaged, EngineFailed, EngineUnreadable
 from tests.cli.commands.secured import CONTROLLERS, KEY, WITH_KEY, Simulated, command
-from tests.daemons.redis.rig import many
+from tests.redis.rig import many
 
 PLANTED = b"zqplanted"
 PARTS = ["report", "releases", "status", "nodes", "events", "slow", "txns", "shards", "sizes", "daemons"]

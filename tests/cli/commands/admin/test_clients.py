@@ -9,7 +9,7 @@ from raftkv import __version__
 from raftkv.cli.output.forms import Forms, width_of
 from raftkv.cli.output.reports import key_cell, report
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.inspection import requests
+from raftkv.daemons.monitoring.inspection import requests
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
 
 

@@ -11,7 +11,7 @@ import pytest
 from raftkv.cli.commands.admin.events import sentence
 from raftkv.client.admin.events import ClusterEvent
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.inspection.events import RECORDS_MAX
+from raftkv.daemons.monitoring.inspection.events import RECORDS_MAX
 from raftkv.machines.slots import shard_of
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
 from tests.daemons.coordinator.rig import TxnClient, TxnRig

@@ -17,7 +17,7 @@ from raftkv.client.admin.shard_load import ShardLoad, loads_between
 from raftkv.client.admin.shard_sizes import KeySize, ShardSize, TagSize
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.inspection import census, sizes
+from raftkv.daemons.monitoring.inspection import census, sizes
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.requests.inspection import InspectSizes

@@ -10,9 +10,9 @@ import pytest
 from raftkv.cli.output.forms import TRANSACTIONS
 from raftkv.cli.output.results import HeldLocks, Transactions
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.shardkv import transactions
+from raftkv.daemons.shardkv.transactions import requests as transactions
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
-from tests.daemons.redis.rig import many
+from tests.redis.rig import many
 
 KEYS = [f"k{number}" for number in range(16)]
 

@@ -17,8 +17,8 @@ from raftkv.client.collections import Collections
 from raftkv.client.ranges import groups
 from raftkv.client.txn.replacing import replace
 from raftkv.client.values import Collection, ExpiringValue
-from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+from raftkv.redis.execution.databases import PREFIXES
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.cli.commands.secured import WITH_KEY, command
 from tests.cli.commands.sharded import Sharded, during

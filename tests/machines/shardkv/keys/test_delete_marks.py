@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.daemons.redis.execution.view import has_changed, state_of
 from raftkv.machines.collections import operations as op
 from raftkv.machines.shardkv.keys import delete_marks
 from raftkv.machines.slots import shard_of
+from raftkv.redis.execution.view import has_changed, state_of
 from tests.machines.collections.group import KEY, SHARD, Kv
 from tests.machines.shardkv.move_rig import KEYS
 from tests.wire import CLEAR, DELETE, DELETE_SLICE, PUT, PUT_EXPIRING, SET

@@ -11,10 +11,10 @@ from raftkv.cli.files.json_collections import id_of, id_text, score_of
 from raftkv.cli.files.records import AN_ELEMENT, Part, Record, too_large
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
-from raftkv.daemons.redis.execution.databases import DATABASES, PREFIXES
 from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET, STREAM, STRING, TYPE_NAMES
 from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.redis.execution.databases import DATABASES, PREFIXES
 
 T = TypeVar("T")
 
