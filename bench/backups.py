@@ -39,7 +39,7 @@ from bench.native import Workload
 from bench.timeline import Latency, recording
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.slots import shard_of
 from tests.system.cluster import Cluster, running
 

@@ -22,7 +22,7 @@ from bench.common import KEY_BYTES, KEY_PREFIX, ctl, key_of, memory_of, parser_o
 from bench.scale import TIMEOUT_S, Dataset
 from raftkv.bench.histogram import Histogram
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from tests.system.cluster import Cluster, Process
 
 CLIENTS = 64

@@ -35,7 +35,7 @@ from bench.timeline import recording
 from raftkv.backup.manifest import decode_manifest
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from tests.buckets.proxy import proxy_of
 from tests.buckets.server import Server, new_url, seaweedfs
 from tests.system.cluster import Cluster

@@ -19,7 +19,7 @@ from bench.common import (
     temporary_cluster,
 )
 from bench.timeline import Timeline, longest_gap_s, recording
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from tests.system.cluster import Cluster
 
 BOUND_S = {"SIGKILL": 2.0, "SIGTERM": 0.5}

@@ -37,7 +37,7 @@ runpy.run_module("raftkv", run_name="__main__")
 async def client(port: int) -> None:
     """Run each `ROUNDS WORKLOAD` of standard input, and acknowledge it."""
     import raftkv
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.slots import shard_of
 
     controllers = [f"127.0.0.1:{port}"]

@@ -31,8 +31,8 @@ from bench.delay import delayed_loopback
 from bench.stall import SHARDS, stall_of
 from bench.timeline import Latency, Timeline, gc_paused, in_processes, recording
 from raftkv.bench.generator import Schedule, poisson
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
 from tests.system.cluster import Cluster
 
 LINES = (

@@ -37,7 +37,7 @@ from bench.common import (
 )
 from bench.timeline import Done, Latency, Timeline, gc_paused, longest_gap_s, recording
 from raftkv.bench.generator import Schedule
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.slots import shard_of

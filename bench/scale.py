@@ -34,8 +34,8 @@ from typing import NamedTuple
 
 from bench.common import KEY_BYTES, KEY_PREFIX, ctl, key_of, memory_of, parser_of, start_group, wipe_follower
 from bench.timeline import SPAWN, Timeline, in_processes, recording
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import OutcomeUnknown
 from tests.system.cluster import Cluster, running
 

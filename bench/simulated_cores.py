@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from bench.timeline import SPAWN
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.nodes.scaling import coordinators_for
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of

@@ -21,7 +21,7 @@ from bench.common import (
     temporary_cluster,
 )
 from bench.timeline import longest_gap_s, recording
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.slots import shard_of

@@ -19,8 +19,8 @@ KNOW_EACH_OTHER = {
         "machines.shardkv.changes.journals", "machines.shardkv.transactions.locks", "machines.shardkv.shards",
     ),
     "a client makes snapshots, which run its reads against a pinned state, and copies and undos, which use both": (
-        "client.attempts", "client.collections", "client.kv", "client.ranges.comparing", "client.ranges.copying",
-        "client.ranges.deleting", "client.snapshots", "client.transactions", "client.txn.replacing",
+        "client.txn.attempts", "client.collections", "client.kv", "client.ranges.comparing", "client.ranges.copying",
+        "client.ranges.deleting", "client.snapshots", "client.txn.transaction", "client.txn.replacing",
         "client.undo.changes", "client.undo.prefixes", "client.undo.rules", "client.undo.steps", "client.undo.cut",
     ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),

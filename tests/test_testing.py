@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 import redis
 
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PRESENT
 from raftkv.testing import ClusterError, cluster
@@ -179,7 +179,7 @@ def test_it_ignores_the_callers_settings_and_leaves_its_process_alone(monkeypatc
 def test_a_fork_that_leaves_the_block_does_not_stop_the_cluster():
     run(f"""
         import os
-        from raftkv.client.sync import SyncRaftKV
+        from raftkv.client.blocking.clients import SyncRaftKV
         from raftkv.testing import cluster
 
         with cluster() as running:
@@ -265,7 +265,7 @@ def test_the_plugin_is_registered_and_imports_no_client_or_daemon():
 USERS_TESTS = f"""
 import os, signal, subprocess, sys
 import pytest
-from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 
 pids = []
 

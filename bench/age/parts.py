@@ -19,8 +19,8 @@ from bench.age.subjects import ROLES, TIMEOUT_S, Subject, daemons, nodes
 from bench.common import key_of, map_of
 from bench.native import VALUE, Client
 from raftkv.backup.requests import BackupClient
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.status import leader_address, poll_status
-from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.keys import Put

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 from bench.age.fast_clock import FastController
 from raftkv.cli.commands.admin.shards.migration_wait import wait_for_all
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, supervised
 from tests.system.cluster import Cluster, running

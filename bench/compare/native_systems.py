@@ -16,7 +16,7 @@ from bench.compare.sdk_systems import EtcdSdk, SdkSystem
 from bench.compare.systems import SAMPLED_KEYS, NotYet, RaftKV, System
 from raftkv.bench.plan import KEY_PREFIX
 from raftkv.bench.scenarios import World
-from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.protocol.credentials import new_secret
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.tls import client_context

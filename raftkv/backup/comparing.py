@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from raftkv.backup.instant import REST_S_MIN, TRIES_MAX, look_at
 from raftkv.backup.requests import BackupClient
+from raftkv.client.admin.members import POLLS_MAX, Group, View, groups_of
 from raftkv.client.admin.past_owners import look_back
 from raftkv.client.admin.status import SEE_NODES
-from raftkv.client.members import POLLS_MAX, Group, View, groups_of
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.sections import section_name

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from raftkv.backup.clocks import TIMEOUT_SHARE
 from raftkv.backup.requests import BackupClient
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.status import Poller, responding
-from raftkv.client.controllers import Controllers
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.addresses import is_loopback, parse_address
 from raftkv.protocol.errors import TlsRefused, Unavailable

@@ -18,9 +18,9 @@ from raftkv.backup.clocks import read_clock
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import STORE_PREFIX_CHARS, GroupFiles, Manifest, parts_of
 from raftkv.backup.requests import BackupClient
+from raftkv.client.admin.members import Group, View, groups_of, look
 from raftkv.client.admin.past_owners import look_back
 from raftkv.client.admin.status import read_status
-from raftkv.client.members import Group, View, groups_of, look
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap

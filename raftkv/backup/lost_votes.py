@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.backup.requests import BackupClient
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.transactions import TxnDecide, TxnProbe
 from raftkv.machines.shardkv.transactions.participants import NO, VOTED, YES

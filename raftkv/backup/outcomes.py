@@ -11,7 +11,7 @@ from collections.abc import Collection
 from raftkv.backup.contents import Contents
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.txn_status import LIFETIME_MS, TxnStatus
+from raftkv.client.txn.status import LIFETIME_MS, TxnStatus
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Unavailable
 

@@ -23,7 +23,7 @@ from raftkv.backup.clocks import Ttls
 from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding

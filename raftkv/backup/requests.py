@@ -8,12 +8,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.admin.users import Rollout, UserChange, standing, submit
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import bad_reply, result_of
 from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.users import Rollout, UserChange, standing, submit
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import AddUser, RecordBackup, RestoreBegin, RestoreEnd, RestoreMark
 from raftkv.machines.commands.maintenance import Piece, RestoreClose, RestoreFill, RestorePieces

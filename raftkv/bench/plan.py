@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.bench.histogram import Histogram
 from raftkv.client.access import rotatable
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.credentials import ClusterKey
 

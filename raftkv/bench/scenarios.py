@@ -15,10 +15,10 @@ from math import floor
 
 from raftkv.bench.plan import KEY_PREFIX, BadPlan, Plan
 from raftkv.bench.zipf import Scrambled, Zipf
-from raftkv.client.attempts import run_transaction
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.attempts import run_transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import TXN_BYTES_MAX

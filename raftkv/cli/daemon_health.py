@@ -106,7 +106,7 @@ def _dialled(host: str) -> str:
 
 
 async def _ask(address: str, timeout_s: float, ssl: ssl.SSLContext | None) -> HealthReply:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
     async with Controllers([address], timeout_s=timeout_s, ssl=ssl) as client:
         return cast("HealthReply", await client.health_of(address))

@@ -1,7 +1,7 @@
 """The fast path of `raftkv-kv get`, `put`, `append`, `delete` and `incr`, for shell loops.
 
 Importing the command table and asyncio takes thirty times as long as a request. This module makes the first attempt
-without them (`client/direct.py`) and prints the result if it succeeds. Other options, errors, retries and Ctrl-C fall
+without them (`client/rpc/direct.py`) and prints the result if it succeeds. Other options, errors, retries and Ctrl-C fall
 back to `programs.main`, which parses the arguments again and resumes the attempt. This module therefore never reports
 cluster or usage errors. It must import nothing slow; tests check that, and compare the output of both paths.
 """
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Any
 
-    from raftkv.client.direct import FirstAttempt, Link
+    from raftkv.client.rpc.direct import FirstAttempt, Link
 
 COMMANDS: dict[str, tuple[int, int, type, str]] = {
     "get": (0, 1, bytes, ""),
@@ -61,7 +61,7 @@ def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
         name, key, args, settings = _parse(arguments)
     except Exception:  # the general path reports it
         return None
-    from raftkv.client.direct import FirstAttempt
+    from raftkv.client.rpc.direct import FirstAttempt
 
     first, started = FirstAttempt(name, key), monotonic()
     deferral = interrupts.Deferral()
@@ -179,8 +179,8 @@ def _attempt(
     """Fetch the shard map, and send the request to the shard's owner. Return `FirstAttempt.success`."""
     from msgpack import unpackb
 
-    from raftkv.client import direct
-    from raftkv.client.hedging import Hedged
+    from raftkv.client.rpc import direct
+    from raftkv.client.rpc.hedging import Hedged
     from raftkv.machines.slots import shard_of
 
     deferral.install(raises=True)  # after the imports: importlib may print a KeyboardInterrupt, and swallow it
@@ -228,7 +228,7 @@ def _attempt(
 
 
 def _is_retained(link: Link, first: FirstAttempt, config_num: int) -> bool:
-    from raftkv.client import direct
+    from raftkv.client.rpc import direct
 
     request = direct.KIND_REQUEST, 0, direct.READ, config_num, 0, READ_RULES, first.shard, first.key, [first.shard]
     try:

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     import ssl
 
     from raftkv.backup.requests import BackupClient
+    from raftkv.client.admin.controllers import Controllers
+    from raftkv.client.admin.losses import Forecast
     from raftkv.client.collections import Collections
-    from raftkv.client.controllers import Controllers
     from raftkv.client.kv import RaftKV
-    from raftkv.client.losses import Forecast
     from raftkv.client.snapshots import Snapshot
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
     from raftkv.client.values import Value
     from raftkv.protocol.security.pem_files import PemSource
 
@@ -78,7 +78,7 @@ class SdkConnector:
 
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> Controllers:
         """Return a client of the controllers."""
-        from raftkv.client.controllers import Controllers
+        from raftkv.client.admin.controllers import Controllers
 
         return self._client(Controllers, controllers, timeout_s)
 

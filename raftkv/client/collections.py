@@ -27,7 +27,7 @@ from raftkv.protocol.requests.watches import WatchChange
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 T = TypeVar("T")
 

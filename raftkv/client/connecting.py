@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, unquote
 from weakref import WeakSet
 
 from raftkv.client.access import Access, rotatable, secure_local_dir
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import (
     FILE_KEYS,
@@ -24,7 +25,6 @@ from raftkv.client.settings import (
     parse_seconds,
     parse_switch,
 )
-from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import BadRequest
 
 if TYPE_CHECKING:

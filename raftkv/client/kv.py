@@ -61,14 +61,15 @@ from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Get, Re
 if TYPE_CHECKING:
     import ssl
 
-    # Imported where they are used: a program that uses no transactions starts faster without them.
-    from raftkv.client.attempts import Attempts
     from raftkv.client.recipes.kept_key import KeptKey
     from raftkv.client.recipes.lock import Lock
     from raftkv.client.recipes.observers import Leader
     from raftkv.client.snapshots import Snapshot
-    from raftkv.client.transactions import Transaction
-    from raftkv.client.txn_status import TxnStatus
+
+    # Imported where they are used: a program that uses no transactions starts faster without them.
+    from raftkv.client.txn.attempts import Attempts
+    from raftkv.client.txn.status import TxnStatus
+    from raftkv.client.txn.transaction import Transaction
     from raftkv.client.undo.changes import PastChange
     from raftkv.client.undo.prefixes import Undone
     from raftkv.client.undo.rules import Retention
@@ -706,7 +707,7 @@ class RaftKV:
         The transaction commits at the end of the block, and aborts if the block raises an exception. It is not retried:
         Conflict or Aborted means that nothing was written. Use `run_transaction` for automatic retries.
         """
-        from raftkv.client.transactions import Transaction
+        from raftkv.client.txn.transaction import Transaction
 
         return Transaction(self._cluster, self._read)
 
@@ -720,7 +721,7 @@ class RaftKV:
         If `body` raises, the transaction is aborted. CommitUnknown means that the transaction may have committed, so it
         is not retried. `body` is an `async def` for the asyncio client, and a plain function for the blocking client.
         """
-        from raftkv.client.attempts import run_transaction
+        from raftkv.client.txn.attempts import run_transaction
 
         with self._cluster.span("run_transaction", nests=True):
             return await run_transaction(self.attempts(), body)
@@ -730,13 +731,13 @@ class RaftKV:
 
         Use it when the transaction's body is not a coroutine function.
         """
-        from raftkv.client.attempts import Attempts
+        from raftkv.client.txn.attempts import Attempts
 
         return Attempts(self._cluster, self._read)
 
     async def txn_status(self, txid: bytes) -> TxnStatus:
         """Return a transaction's state as known to the servers. An open transaction may still commit later."""
-        from raftkv.client.txn_status import txn_status
+        from raftkv.client.txn.status import txn_status
 
         with self._cluster.span("txn_status"):
             return await txn_status(self._cluster, self._read, txid)
@@ -748,7 +749,7 @@ class RaftKV:
         respond. Raise Expired if the transaction is so old that its outcome is no longer recorded, Unavailable if no
         coordinator is registered, or Timeout.
         """
-        from raftkv.client.txn_status import resolve_txn
+        from raftkv.client.txn.status import resolve_txn
 
         with self._cluster.span("resolve_txn"):
             return await resolve_txn(self._cluster, txid)

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.controller.machine import ShardMapMachine

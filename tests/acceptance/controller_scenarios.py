@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import GroupExists, LastGroup, NoSuchGroup
 from tests.acceptance.rigs import BaseClerk, BaseRig, Task

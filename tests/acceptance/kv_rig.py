@@ -25,7 +25,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.shardkv.machine import KvMachine

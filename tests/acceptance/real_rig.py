@@ -27,7 +27,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 from unittest.mock import patch
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.rpc.pool import Pool
 from raftkv.machines.slots import shard_of

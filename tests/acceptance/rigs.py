@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import msgpack
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError, VersionMismatch

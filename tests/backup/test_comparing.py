@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.backup.comparing import STALL_S, verify
 from raftkv.backup.requests import BackupClient
+from raftkv.client.admin.members import POLLS_MAX
 from raftkv.client.admin.upgrade import releases
-from raftkv.client.members import POLLS_MAX
 from raftkv.machines.rows import KIND_VALUE, Incarnation, shard_prefix
 from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.machines.shard_map import ShardMap

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.backup import outcomes
 from raftkv.backup.outcomes import ask_outcomes
-from raftkv.client.txn_status import LIFETIME_MS, TxnStatus
+from raftkv.client.txn.status import LIFETIME_MS, TxnStatus
 from raftkv.protocol.errors import Unavailable
 from tests.salvage.directories import A, pairs, salvage
 from tests.salvage.transaction_logs import TXID, group

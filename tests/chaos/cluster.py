@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv import __version__
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import RaftKVError

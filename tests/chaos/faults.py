@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.daemons.failpoints import NAMES, VARIABLE
 from raftkv.machines.controller.balance import moves
 from raftkv.machines.shard_map import ShardMap

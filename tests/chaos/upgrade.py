@@ -9,7 +9,7 @@ import asyncio
 import os
 import time
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol import levels
 from tests.chaos.cluster import COMMAND_TIMEOUT_S, POLL_S, PRESENT, ChaosCluster, Daemon, Release
 from tests.chaos.faults import MAP, Scene

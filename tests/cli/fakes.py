@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, TypeVar
 from raftkv.cli.output.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
-from raftkv.client.losses import Forecast
-from raftkv.client.members import MemberChange
+from raftkv.client.admin.losses import Forecast
+from raftkv.client.admin.members import MemberChange
 from raftkv.client.ranges.names import Name, delimiters_of
-from raftkv.client.transactions import TxnPhase
+from raftkv.client.txn.transaction import TxnPhase
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Aborted, CasMismatch, RaftKVError, Unavailable, VersionMismatch

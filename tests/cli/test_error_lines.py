@@ -20,8 +20,8 @@ from raftkv.cli.oneshot import error_message
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
 from raftkv.cli.words import split_words
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.collections import Collections
-from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.cli.exit_codes import ExitCode, describe, exit_code_of
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.errors import NotAuthenticated, NotLeader, Timeout, Unavailable
 from raftkv.protocol.replies.nodes import NOT_INITIALIZED
 from tests.client.fakes import FakeCluster, refusing, with_cluster

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncControllers, SyncRaftKV
 from tests.client.served import Served
 from tests.client.txn_fakes import TxnCluster
 from tests.virtual import NEVER_S

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.shardkv.transactions.advisory_locks import AdvisoryLocks
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import DaemonProcess

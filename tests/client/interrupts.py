@@ -9,7 +9,7 @@ import threading
 import traceback
 from collections.abc import Callable
 
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from tests.waiting import wait_until
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import raftkv
 from raftkv.client.ranges import copying
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.client.clients import blocking, kv, other  # noqa: F401
 

@@ -16,10 +16,10 @@ from unittest import mock
 import pytest
 import uvloop
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc.pool import Pool
-from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
 from tests.client.threads import start

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from raftkv.client.attempts import OPTIMISTIC_MAX
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
-from raftkv.client.transactions import TxnPhase
+from raftkv.client.txn.attempts import OPTIMISTIC_MAX
+from raftkv.client.txn.transaction import TxnPhase
 from raftkv.protocol.errors import BadRequest, LockLost, Unavailable
 from raftkv.sim.cluster import shards_of
 from tests.client.contention import increment

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
 from raftkv.client.txn import locking
 from tests.client.fakes import drop, reset
 from tests.client.lock_rig import Holder, rig  # noqa: F401

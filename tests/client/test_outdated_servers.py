@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.status import Poller
-from raftkv.client.controllers import Controllers
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.protocol.errors import HandshakeRefused, Timeout
 from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.messages import Verb

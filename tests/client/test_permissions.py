@@ -11,8 +11,8 @@ import pytest
 
 import raftkv
 from raftkv import BadRequest, Changes, Denied, Forecast, LockLost, MemberOp, NotAuthenticated
-from raftkv.client import attempts
 from raftkv.client.blocking.shortcut import Shortcut
+from raftkv.client.txn import attempts
 from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
 from raftkv.machines.shardkv.changes.journal_reads import EXAMINED_MAX
 from tests.virtual import NEVER_S

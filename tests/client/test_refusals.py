@@ -5,11 +5,10 @@ import random
 import pytest
 
 from raftkv.cli.top.poll import Watch
-from raftkv.client import losses, members
-from raftkv.client.admin import upgrade
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin import losses, members, upgrade
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import BadRequest, Busy, Denied, NotAuthenticated, OutcomeUnknown, Unavailable
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import apply_and_reset, first, on_verb, refusing, with_cluster

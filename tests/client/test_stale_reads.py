@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from raftkv.client.blocking.clients import SyncRaftKV
+from raftkv.client.blocking.transactions import SyncTransaction
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
-from raftkv.client.sync_transactions import SyncTransaction
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value
 from raftkv.protocol.errors import CasMismatch, Timeout
 from raftkv.protocol.messages import Verb

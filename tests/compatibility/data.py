@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.protocol.errors import RaftKVError
 from tests.compatibility.archives import unpack_all
 from tests.system.resp import Resp

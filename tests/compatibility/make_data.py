@@ -24,7 +24,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
 from tests.compatibility.data import (
     EXPECTED_FILE,

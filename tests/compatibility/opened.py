@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv import Denied, LockTimeout
-from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.protocol.levels import FLOOR, PRESENT
 from tests.compatibility.data import LAST_WRITE, SEED, RecordedCluster, as_json, ask_all, base_port_of, claimed, unpack
 from tests.compiled import DAEMONS_ENVIRONMENT

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
 from raftkv.protocol.levels import FLOOR
 from tests.compatibility.opened import TEST_S_MAX, OpenedCluster, check_resent_write, check_upgrade, opened
 from tests.salvage.on_disk import pairs_in

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.protocol.errors import NoSuchGroup
 from tests.acceptance.kv_rig import Rig

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import raftkv
-from raftkv.client import direct
+from raftkv.client.rpc import direct
 from raftkv.protocol.runtime import native_thread, unpatched
 from raftkv.protocol.transport import lookup
 from tests.waiting import HANG_S

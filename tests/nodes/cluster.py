@@ -13,7 +13,7 @@ from typing import Any
 
 from raftkv.cli.commands.admin.nodes.report import NodeReport, leaders, members
 from raftkv.client.admin import nodes as sdk
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.replies.nodes import NodeSummary, Overview
 from tests.cli.clusters import Ran, clean_environment, run
 from tests.compiled import DAEMONS_ENVIRONMENT

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgpack
 
-from raftkv.client import direct, settings
-from raftkv.client.rpc import retry, routing
+from raftkv.client import settings
+from raftkv.client.rpc import direct, retry, routing
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.rules import refuse
 from raftkv.machines.sessions import SESSION_LIFETIME_MS, SESSION_REPLIES_MAX

@@ -120,8 +120,8 @@ def test_source_requests_status_only_through_the_typed_module() -> None:
     }
     assert callers == {
         "raftkv/client/admin/status.py",
-        "raftkv/client/controllers.py",  # the public API
-        "raftkv/client/sync.py",
+        "raftkv/client/admin/controllers.py",  # the public API
+        "raftkv/client/blocking/clients.py",
         "raftkv/cli/daemon_health.py",  # casts the reply
         "raftkv/backup/clocks.py",  # casts the reply
         "raftkv/backup/exposure.py",  # ignores the reply

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.client.losses import HeldShard, HeldShards
-from raftkv.client.members import MemberChange
+from raftkv.client.admin.losses import HeldShard, HeldShards
+from raftkv.client.admin.members import MemberChange
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.limits import SHARDS_MAX

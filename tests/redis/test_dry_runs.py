@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.rpc.deadlines import CancelScope
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Timeout, TooLarge
 from raftkv.protocol.users import CHANNEL, READ, SCRIPT

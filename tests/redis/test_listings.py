@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.limits import TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.redis.execution.databases import PREFIXES
 from tests.redis.simulated import GatewayRig

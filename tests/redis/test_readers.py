@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.attempts import OPTIMISTIC_MAX
 from raftkv.client.collections import Collections
 from raftkv.client.rpc.deadlines import CancelScope
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.attempts import OPTIMISTIC_MAX
+from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
 from raftkv.protocol.levels import FLOOR

@@ -9,7 +9,7 @@ import pytest
 import raftkv
 import raftkv.testing
 from raftkv.backup.directory import Directory
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.transport.connection import Connection
 from tests.cli.commands.secured import command
 

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 import raftkv
-from raftkv.client import direct
 from raftkv.client.access import Access
+from raftkv.client.rpc import direct
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated

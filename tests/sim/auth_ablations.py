@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.users import Rollout, UserChange
+from raftkv.client.admin.users import Rollout, UserChange
 from raftkv.daemons import member
 from raftkv.daemons.remote.map_follower import ControllerPolls, MapFollower
 from raftkv.daemons.server import dispatch

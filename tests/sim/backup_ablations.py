@@ -12,7 +12,7 @@ import pytest
 from raftkv.backup import instant
 from raftkv.backup.clocks import Ttls
 from raftkv.backup.contents import Contents
-from raftkv.client.members import Group, look
+from raftkv.client.admin.members import Group, look
 from raftkv.daemons.replica import backups
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.backups import Backups

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.backup import instant
-from raftkv.client.members import View
+from raftkv.client.admin.members import View
 from raftkv.daemons.replica.scrub import Scrub
 from raftkv.raft import election, quorum
 from raftkv.raft.doubt import Doubt

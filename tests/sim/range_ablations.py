@@ -8,8 +8,8 @@ from typing import Any, NoReturn
 
 import pytest
 
-from raftkv.client.transactions import Transaction
 from raftkv.client.txn.scanned import Scanned, ScannedRanges
+from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.shardkv.pins import Pins

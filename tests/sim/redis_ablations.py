@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Set, WriteRun
 from raftkv.machines.results import CODE, LOCKED, Result

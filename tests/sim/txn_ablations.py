@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit, _SeveralGroups
+from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.coordinator import safe_point
 from raftkv.daemons.coordinator import term as coordinator_daemon
 from raftkv.daemons.coordinator.broadcasts import StateRequests

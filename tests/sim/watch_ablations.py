@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.watch import stream
 from raftkv.client.watch.polls import Polls, PollState
 from raftkv.daemons.shardkv.watches.progress import WatchProgress

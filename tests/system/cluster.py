@@ -19,8 +19,8 @@ from ssl import SSLContext
 from typing import Any
 
 from raftkv.cli.commands.admin.shards.migration_wait import wait_for_level
-from raftkv.client.controllers import Controllers
-from raftkv.client.sync import SyncControllers, SyncRaftKV
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello, Verb

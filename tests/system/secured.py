@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.users import CHANNEL, SCRIPT, WRITE, names_of
 from tests.redis.matrix import MATRIX, Grants

@@ -17,7 +17,7 @@ import pytest
 
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.restoring import Mark
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
 from raftkv.machines.txids import make_txid
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.backup_commands import KEPT, begin, ctl, interrupt, stored

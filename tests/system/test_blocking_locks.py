@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
-from raftkv.client import sync_watch
 from raftkv.client.blocking import runner
+from raftkv.client.blocking import watch as sync_watch
 from raftkv.client.recipes import kept_key, lock
 from tests.client.interrupts import interrupt_caller
 from tests.client.threads import is_idle

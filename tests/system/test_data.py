@@ -8,7 +8,7 @@ import random
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
 from raftkv.protocol.errors import CasMismatch, TooLarge, VersionMismatch
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.system.cluster import Cluster

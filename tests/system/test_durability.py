@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 from tests.ports import free_port

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
 from tests.waiting import wait_until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked
@@ -84,7 +84,7 @@ def test_a_closed_client_has_no_thread(shared_cluster: Cluster) -> None:
 
 def test_a_program_ends_with_a_lock_in_hand(shared_cluster: Cluster, tmp_path: Path) -> None:
     program = f"""
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 kv = SyncRaftKV({list(shared_cluster.controller_addresses)!r})
 txn = kv.transaction().begin()
 txn.lock(b"in hand")

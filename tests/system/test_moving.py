@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from tests.system.cluster import Cluster, running

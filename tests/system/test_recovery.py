@@ -23,9 +23,9 @@ from typing import Any
 import pexpect
 import pytest
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.slots import shard_of
 from tests import manual
 from tests.cli.clusters import BIN, Ran, clean_environment, run

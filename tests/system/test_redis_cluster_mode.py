@@ -14,7 +14,7 @@ import hiredis
 import pytest
 import redis
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
 from tests.redis.collection_matrix import COLLECTION_MATRIX
 from tests.system.cluster import Cluster, Process, running

@@ -12,7 +12,7 @@ from ssl import SSLContext
 import pytest
 import redis
 
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.protocol.errors import TlsRefused
 from raftkv.protocol.tls import client_context
 from tests.protocol.certificates import Authority, Files, needs_openssl

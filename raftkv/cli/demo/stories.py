@@ -18,8 +18,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
 from raftkv.cli.local.cluster import require_state
 from raftkv.cli.output.forms import shards_text
 from raftkv.cli.top.poll import Watch
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.status import STATUS_TIMEOUT_S, leader_of, poll_status
-from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.replies.status import StatusReply

@@ -13,11 +13,11 @@ from raftkv.cli.commands.admin.members import ReplicaName, change, find_group
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.session import SdkConnector, Session, Settings
-from raftkv.client.members import look
+from raftkv.client.admin.members import look
 from raftkv.protocol.member_messages import MemberOp
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
 
 def place_of(process: LocalProcess) -> ReplicaName:

@@ -43,7 +43,7 @@ from raftkv.client import settings
 from raftkv.client.admin.status import UNFORMED, Poller
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.status import StatusReply
 
 STOP_TIMEOUT_S = 15.0
@@ -575,7 +575,7 @@ def status(data_dir: Path, timeout_s: float = STATUS_TIMEOUT_S) -> dict[str, Any
 
 def client_of(data_dir: Path, state: LocalState, timeout_s: float) -> Controllers:
     """Return a client that may ask the cluster's daemons for their status."""
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
     return Controllers(state.controllers, timeout_s=timeout_s, **security.access_to(data_dir))
 

@@ -26,7 +26,7 @@ from raftkv.client.admin.status import UNFORMED, Poller, leader_of, poll_status
 from raftkv.protocol.transport.channel import OutdatedServer
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.status import StatusReply
 
 STATUS_TIMEOUT_S = 2.0
@@ -71,7 +71,7 @@ async def wait_until_served(
     its group can still serve, and the error is raised at the end. A new cluster needs all of its replicas, because
     together they form their group.
     """
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.errors import RaftKVError
 
     deadline = time.monotonic() + timeout_s
@@ -172,7 +172,7 @@ async def _join_and_read(state: LocalState, access: Access, joining: Sequence[in
     Once there is a configuration, the map is up to the user: a group that has left isn't joined again, and shards
     without an owner aren't read.
     """
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.client.kv import RaftKV
     from raftkv.machines.shard_map import NO_GROUP
     from raftkv.machines.slots import shard_of

@@ -22,8 +22,8 @@ from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
-    from raftkv.client.users import UserInfo
+    from raftkv.client.admin.controllers import Controllers
+    from raftkv.client.admin.users import UserInfo
 
 FOLDER = "secure"
 ADMIN = "admin"
@@ -105,7 +105,7 @@ async def settle_admin(
 
     What the user has changed since then is only reported, unless `repairs` is true.
     """
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
     access, path = access_to(data_dir), _secret_path(data_dir)
     again = f"`raftkv local up --secure --data-dir {shlex.quote(str(data_dir))}`"
@@ -151,7 +151,7 @@ def _is_admin(user: UserInfo | None) -> bool:
 
 
 async def _logs_in(data_dir: Path, state: LocalState, access: Access, timeout_s: float) -> bool:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
     try:
         login: Access = {"user": ADMIN, "password": _secret_path(data_dir).read_text(encoding="utf-8").strip()}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from raftkv.cli.command_table import Call
 
 if TYPE_CHECKING:
-    from raftkv.client.members import Members
+    from raftkv.client.admin.members import Members
     from raftkv.machines.shard_map import ShardMap
 
 T = TypeVar("T")

@@ -61,7 +61,7 @@ from raftkv.cli.words import WordError, split_words
 from raftkv.client.settings import CONTEXT_VARIABLE
 
 if TYPE_CHECKING:
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 WATCHER_STOP_TIMEOUT_S = 1.0
 """How long the shell waits for the watcher after cancelling it."""

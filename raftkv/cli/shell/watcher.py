@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.commands.admin.status.command import all_members
 from raftkv.cli.output.results import count
+from raftkv.client.admin.members import members_of
 from raftkv.client.admin.status import Answers, Poller, leader_address
-from raftkv.client.members import members_of
 
 if TYPE_CHECKING:
     from raftkv.cli.shell.known import Known
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
 
 CLIENT_TIMEOUT_S = 3.0

@@ -25,7 +25,7 @@ from raftkv.client.admin.status import Answers, is_managed, leaders_of, poll_sta
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.nodes import Overview
     from raftkv.protocol.replies.status import StatusReply

@@ -27,7 +27,7 @@ from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector
 from raftkv.cli.top.fullscreen import ENDING_SIGNALS, full_screen, handling, has_keyboard, live_console
 from raftkv.cli.top.poll import Sample, Watch
 from raftkv.cli.top.view import SORTS, View, body, screenful
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.errors import RaftKVError
 
 INTERVALS_S = (0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)

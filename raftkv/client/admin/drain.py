@@ -20,7 +20,7 @@ from raftkv.protocol.node_records import CONTROLLERS
 from raftkv.protocol.replies.nodes import Overview, ReplicaSummary
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
 POLL_S: Final = 0.3
 

@@ -14,7 +14,7 @@ from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.requests.inspection import InspectEvents
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.inspection import EventsReply
 
 OVERLAP_S = 5.0

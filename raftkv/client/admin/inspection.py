@@ -7,14 +7,14 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftkv.client.members import coordinator_groups
+from raftkv.client.admin.members import coordinator_groups
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.routing import LATEST
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.requests.inspection import InspectRequest
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
 
 async def inspect(client: Controllers, address: str, request: InspectRequest, *, timeout_s: float) -> Any:

@@ -31,7 +31,7 @@ from raftkv.protocol.requests.nodes import (
 from raftkv.protocol.typed import decode
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
 REPLICAS_DEFAULT: Final = 3
 SHARDS_DEFAULT: Final = 32

@@ -11,7 +11,7 @@ from raftkv.client.admin.status import Answers, leaders_of, poll_status, respond
 from raftkv.protocol.errors import Unavailable
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.status import StatusReply
 

@@ -15,7 +15,7 @@ from raftkv.protocol.replies.inspection import LARGEST_KEYS, SizeReply
 from raftkv.protocol.requests.inspection import InspectSizes
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
 PAGE_TIMEOUT_S = 3.0
 RETRY_S = 2.5

@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.client.admin.members import Asked, Group, View, groups_of, look
 from raftkv.client.admin.status import SEE_NODES
-from raftkv.client.members import Asked, Group, View, groups_of, look
 from raftkv.protocol.levels import GROUND, SECURE_LEVEL, too_old
 from raftkv.protocol.replies.nodes import by_hazard
 from raftkv.raft.level import Level

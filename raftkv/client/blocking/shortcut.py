@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftkv.client import forks
 from raftkv.client.blocking.runner import REENTERED
 from raftkv.client.blocking.waiting import caller_id
-from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s
 from raftkv.client.rpc.calls import resume
 from raftkv.client.rpc.cluster import ClusterView
+from raftkv.client.rpc.direct import FirstAttempt, Link, answer_in, attempt_timeout_s
 from raftkv.client.values import Value, decode_value
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey

@@ -24,7 +24,7 @@ from raftkv.protocol.errors import BadRequest, Conflict, TargetExists, TooLarge,
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 BATCH_KEYS = 500
 BATCHES_AT_ONCE = 4

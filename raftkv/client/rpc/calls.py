@@ -15,7 +15,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, final
 
-from raftkv.client.direct import FirstAttempt
+from raftkv.client.rpc.direct import FirstAttempt
 from raftkv.client.rpc.pool import Pool, after_soft_timeout
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call, Step, brief

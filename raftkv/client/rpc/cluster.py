@@ -14,9 +14,9 @@ from sys import modules
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from raftkv.client import forks
-from raftkv.client.direct import attempt_timeout_s
 from raftkv.client.rpc.calls import Caller, log
 from raftkv.client.rpc.deadlines import as_seconds, set_task_deadline
+from raftkv.client.rpc.direct import attempt_timeout_s
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router

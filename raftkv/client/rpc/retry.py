@@ -12,8 +12,8 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from raftkv.client.direct import LOCKED_ATTEMPT_S, FirstAttempt, attempt_timeout_s
 from raftkv.client.rpc.deadlines import bounded_s, task_deadline
+from raftkv.client.rpc.direct import LOCKED_ATTEMPT_S, FirstAttempt, attempt_timeout_s
 from raftkv.protocol.error_details import Details, Tried
 from raftkv.protocol.errors import (
     Busy,

@@ -1,4 +1,4 @@
-"""The requests behind a `Transaction` (`client/transactions.py`).
+"""The requests behind a `Transaction` (`client/txn/transaction.py`).
 
 locking         explicit locks and their heartbeat
 advisory_locks  queueing for contended keys

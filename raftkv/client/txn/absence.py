@@ -13,7 +13,7 @@ from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 RANGE_KEYS_MIN = 64
 

@@ -20,7 +20,7 @@ from raftkv.protocol.limits import TXN_BYTES_MAX
 from raftkv.protocol.parts import WireItem
 
 if TYPE_CHECKING:
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 ELEMENTS_MAX = WORK_BYTES_MAX // ELEMENT_WORK_BYTES
 """A field and its value count as two elements, and so do a member and its score."""

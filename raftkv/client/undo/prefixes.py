@@ -39,7 +39,7 @@ from raftkv.protocol.requests.reads import TYPED, Gets
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 SHARDS_AT_ONCE = 8
 BATCH_KEYS = 1_000

@@ -1,7 +1,7 @@
 """TLS for one-shot commands, directly on the C module `_ssl`. Importing `ssl` takes as long as starting Python.
 
 `ssl` adds enums and Python wrappers, but no checks: OpenSSL verifies the certificate and the host name. This module has
-the few wrappers that `client/direct.py` needs. It must set no policy; `tls_policy` does.
+the few wrappers that `client/rpc/direct.py` needs. It must set no policy; `tls_policy` does.
 """
 
 from __future__ import annotations

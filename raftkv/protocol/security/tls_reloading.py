@@ -1,7 +1,7 @@
 """Builds the TLS contexts from their files, and builds new ones when the files change.
 
 A context can't forget a CA, so it is never changed. The first one is what programs pass around. Its `reloader` has the
-latest, which `transport/tls_layer.py` and `client/direct.py` use in its place.
+latest, which `transport/tls_layer.py` and `client/rpc/direct.py` use in its place.
 """
 
 from __future__ import annotations

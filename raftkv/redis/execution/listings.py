@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from raftkv.client.ranges.groups import Pair
 from raftkv.client.snapshots import _PinnedKV
-from raftkv.client.transactions import Transaction
 from raftkv.client.txn.scanned import ScanOptions
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import TXN_KEYS_MAX
 from raftkv.redis.execution.cursors import ScanPosition

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple, final
 
-from raftkv.client.attempts import run_transaction
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc.deadlines import Deadline, set_task_deadline
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.attempts import run_transaction
 from raftkv.client.txn.commit import Commit
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Collection, Value
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftkv.client.users import UserChange
+from raftkv.client.admin.users import UserChange
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import Allow
 from raftkv.protocol.credentials import Password

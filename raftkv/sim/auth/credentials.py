@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
-from raftkv.client.controllers import Controllers
-from raftkv.client.users import UserChange
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.admin.users import UserChange
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import SetSecret
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, SECRET_PREFIX, ClusterKey, hash_secret

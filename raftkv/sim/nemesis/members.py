@@ -12,9 +12,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.admin.members import members_of
 from raftkv.client.admin.status import read_status
-from raftkv.client.controllers import Controllers
-from raftkv.client.members import members_of
 from raftkv.protocol.errors import BadRequest, NoSuchGroup, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.sim.nemesis.nemesis import Nemesis

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.daemons.remote.group_calls import GroupCalls, named_client
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.migration import ImportInstall

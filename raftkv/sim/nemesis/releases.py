@@ -6,8 +6,8 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.upgrade import releases
-from raftkv.client.controllers import Controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import Undo, an_instant, lasting, nothing, until_restart

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from raftkv.client.admin import nodes
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.disk_reserve import GRACE_S, POLL_S_MAX
 from raftkv.protocol.addresses import parse_address

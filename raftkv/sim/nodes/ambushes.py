@@ -9,7 +9,7 @@ from functools import partial
 from itertools import combinations
 
 from raftkv.client.admin import nodes
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.node.directory import DOWN_SUFFIX
 from raftkv.protocol.node_records import (
     CONTROLLERS,

@@ -14,7 +14,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from raftkv.client.admin import nodes
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.machines.nodes.facts import repair_delay_s
 from raftkv.node.directory import DOWN_SUFFIX
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, GroupId, NodeState

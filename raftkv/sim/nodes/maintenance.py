@@ -6,8 +6,8 @@ import asyncio
 from functools import partial
 
 from raftkv.client.admin import nodes
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.drain import drain
-from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.machines.nodes.permits import PERMIT_S
 from raftkv.protocol.node_records import NodeState

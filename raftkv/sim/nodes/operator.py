@@ -10,8 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.admin import nodes
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.drain import MustStay
-from raftkv.client.controllers import Controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.node_records import NodeState
 from raftkv.sim.nodes.convergence import missing_replicas

@@ -15,7 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.undo.prefixes import Planning
 from raftkv.client.undo.steps import Step
 from raftkv.machines.commands.base import NO_SESSION, Command

@@ -26,7 +26,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value
 from raftkv.protocol.errors import BadCounter, RaftKVError
 from raftkv.sim.check.history import Status

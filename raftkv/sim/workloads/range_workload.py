@@ -18,7 +18,7 @@ from raftkv.client.collections import Collections
 from raftkv.client.ranges.groups import Pair
 from raftkv.client.ranges.scan import key_range
 from raftkv.client.snapshots import Snapshot
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.collections.operations import LIST_PUSH
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError

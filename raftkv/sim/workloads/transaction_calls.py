@@ -6,7 +6,7 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.errors import WrongType
 from raftkv.sim.check.calls import Model, State
 

@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.coordinators import Driver
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
+from raftkv.client.txn.transaction import Transaction, TxnPhase
 from raftkv.client.values import Value
 from raftkv.protocol.errors import Aborted, OutcomeUnknown, RaftKVError
 from raftkv.protocol.replies.transactions import State

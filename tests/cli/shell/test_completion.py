@@ -12,7 +12,7 @@ from raftkv.cli.programs import command_table
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.known import KEY_BYTES_MAX, KEYS_MAX, Known
 from raftkv.cli.words import split_words
-from raftkv.client.members import Member, Members
+from raftkv.client.admin.members import Member, Members
 from raftkv.machines.shard_map import ShardMap
 
 KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")

@@ -18,7 +18,7 @@ from prompt_toolkit.input.posix_pipe import PosixPipeInput
 
 from raftkv.cli.shell.output import ShellPipe
 from raftkv.cli.shell.watcher import Notice
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Busy, Timeout, VersionMismatch
 from tests.cli.fakes import FakeValue

@@ -16,15 +16,14 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import direct
 from raftkv.client.blocking import shortcut
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.blocking.runner import Runner
-from raftkv.client.direct import FirstAttempt, Link
 from raftkv.client.kv import RaftKV
-from raftkv.client.rpc import routing
+from raftkv.client.rpc import direct, routing
 from raftkv.client.rpc.calls import resume
+from raftkv.client.rpc.direct import FirstAttempt, Link
 from raftkv.client.rpc.retry import Call
-from raftkv.client.sync import SyncRaftKV
 from raftkv.machines import results
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of

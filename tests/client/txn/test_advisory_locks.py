@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.shardkv.transactions import advisory_locks
 from raftkv.daemons.shardkv.transactions.advisory_locks import CHECK_S, HOLD_S_MAX
 from raftkv.daemons.shardkv.transactions.requests import Transactions

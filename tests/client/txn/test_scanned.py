@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.client import transactions
-from raftkv.client.attempts import OPTIMISTIC_MAX
 from raftkv.client.collections import Collections
 from raftkv.client.ranges.scan import has_tag, key_range
 from raftkv.client.txn import scanned
+from raftkv.client.txn import transaction as transactions
+from raftkv.client.txn.attempts import OPTIMISTIC_MAX
 from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.machines import rules
 from raftkv.machines.collections.operations import LIST_PUSH

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgpack
 
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.remote.group_calls import GroupCalls

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, Timeout
 from tests.daemons.coordinator.rig import LateGroupRig, kill

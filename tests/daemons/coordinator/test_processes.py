@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn.status import TxnStatus
 from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkv.client import txn_status
+from raftkv.client.txn import status as txn_status
 from raftkv.protocol.replies.transactions import State
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
 

@@ -17,7 +17,7 @@ from typing import Self
 
 import pytest
 
-from raftkv.client.sync import SyncControllers
+from raftkv.client.blocking.clients import SyncControllers
 from raftkv.daemons.process.main import _unexpected
 from raftkv.protocol.errors import RaftKVError
 from tests.cli.clusters import clean_environment

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.sim.cluster import Group, shards_of

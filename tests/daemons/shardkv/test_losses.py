@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import BadRequest, LastGroup, OutcomeUnknown, Unavailable
 from raftkv.sim.cluster import shards_of

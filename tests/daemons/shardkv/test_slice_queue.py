@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import msgpack
 import pytest
 
-from raftkv.client.direct import WRITE_ATTEMPT_S
+from raftkv.client.rpc.direct import WRITE_ATTEMPT_S
 from raftkv.daemons.shardkv.slice_queue import WAITING_MAX, WINDOW_MAX, SliceQueue
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import DeleteSlice

@@ -134,7 +134,7 @@ def test_an_ip_address_is_not_looked_up(address: str, monkeypatch: pytest.Monkey
         ("from raftkv.cli.main import raftkv_kv as run; sys.argv[1:] = ['get', 'k']; run()", 3),
         ("from raftkv.cli.main import raftkv_ctl as run; sys.argv[1:] = ['status']; run()", 3),
         (
-            "from raftkv.client.sync import SyncRaftKV\nfrom raftkv.protocol.errors import Timeout\n"
+            "from raftkv.client.blocking.clients import SyncRaftKV\nfrom raftkv.protocol.errors import Timeout\n"
             "with SyncRaftKV(['gone:1'], timeout_s=0.2) as kv:\n    try: kv.get(b'k')\n    except Timeout: sys.exit(3)",
             3,
         ),

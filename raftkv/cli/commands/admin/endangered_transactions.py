@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
+from raftkv.client.admin.losses import Forecast
 from raftkv.client.admin.past_owners import look_back
 from raftkv.client.admin.status import STATUS_TIMEOUT_S, current_leader, poll_status
-from raftkv.client.losses import Forecast
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.status import LockStatus, StatusReply
 
 TRANSACTIONS_SHOWN_MAX: Final = 20

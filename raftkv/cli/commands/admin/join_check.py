@@ -14,12 +14,12 @@ from raftkv.cli.commands.admin.status.replica_health import view_of
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.results import count
+from raftkv.client.admin.members import Group
 from raftkv.client.admin.status import Poller, responding
-from raftkv.client.members import Group
 from raftkv.client.tasks import gather_ordered
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.status import StatusReply
 

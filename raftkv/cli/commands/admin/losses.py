@@ -18,8 +18,8 @@ from raftkv.protocol.errors import RaftKVError
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
     from raftkv.cli.session import Session
-    from raftkv.client.controllers import Controllers
-    from raftkv.client.losses import Forecast
+    from raftkv.client.admin.controllers import Controllers
+    from raftkv.client.admin.losses import Forecast
 
 
 async def show_loss(session: Session, call: Call) -> Result:

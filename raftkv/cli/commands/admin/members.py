@@ -19,8 +19,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result, count
 from raftkv.cli.words import show_word
+from raftkv.client.admin.members import Group, Members, View, groups_of, look
 from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, UNFORMED, Poller
-from raftkv.client.members import Group, Members, View, groups_of, look
 from raftkv.machines.placement import failures_tolerated
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
@@ -29,7 +29,7 @@ from raftkv.protocol.member_messages import MANAGED, MemberOp
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.status import StatusReply
 
 POLL_S = 0.2

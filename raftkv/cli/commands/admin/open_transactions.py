@@ -10,7 +10,7 @@ from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions
 from raftkv.client.admin.status import STATUS_TIMEOUT_S, leaders_of, poll_status
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.status import LockStatus, TransactionStatus
 
 

@@ -24,7 +24,7 @@ from raftkv.protocol.errors import Denied
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
     from raftkv.cli.session import Session
-    from raftkv.client.losses import Forecast
+    from raftkv.client.admin.losses import Forecast
 
 
 async def preview(session: Session, call: Call, forecast: Forecast, waiting: Voters) -> list[str]:

@@ -15,13 +15,13 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.output.health_forms import without_jargon
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import ClusterReleases, Done, Result, count
+from raftkv.client.admin.members import POLLS_MAX
 from raftkv.client.admin.upgrade import REFUSES, Releases, releases
-from raftkv.client.members import POLLS_MAX
 from raftkv.protocol.levels import FLOOR
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.raft.level import Level
 
 POLL_S = 0.2

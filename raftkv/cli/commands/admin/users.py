@@ -14,8 +14,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import as_typed
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, DoneSoFar, GrantRow, Result, UserList, UserRow
-from raftkv.client.controllers import Controllers
-from raftkv.client.users import Grant, UserChange, commit_secret, standing
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.admin.users import Grant, UserChange, commit_secret, standing
 from raftkv.protocol.credentials import SECRET_PREFIX
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown
 from raftkv.protocol.users import (

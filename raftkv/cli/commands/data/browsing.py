@@ -16,7 +16,7 @@ from raftkv.cli.words import escape_bytes
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.client.ranges.names import Name
 
 LEADER_TIMEOUT_S = 3.0

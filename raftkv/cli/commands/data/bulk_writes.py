@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftkv.cli.commands.data.incoming import Incoming
     from raftkv.client.collections import Collections
     from raftkv.client.kv import RaftKV
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
     from raftkv.protocol.parts import WireItem
 
 COLLECTIONS_IN_FLIGHT = 32

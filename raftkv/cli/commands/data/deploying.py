@@ -39,7 +39,7 @@ from raftkv.protocol.limits import TXN_BYTES_MAX
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.ranges.groups import Pair
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 PLAINLY = "no transaction can write a collection of this size: first import it without --atomic and --prune"
 KEYS_PER_READ = 100

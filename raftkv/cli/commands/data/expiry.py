@@ -17,7 +17,7 @@ from raftkv.protocol.durations import parse_lifetime
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
     from raftkv.client.values import Value
 
 

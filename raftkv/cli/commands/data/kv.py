@@ -20,7 +20,7 @@ from raftkv.protocol.durations import parse_lifetime
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.kv import RaftKV
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 
 async def put(session: Session, call: Call) -> Result:

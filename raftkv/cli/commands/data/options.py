@@ -10,7 +10,7 @@ from raftkv.cli.exit_codes import LocalFailure
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
 KEYS_IN_FLIGHT = 64
 """The maximum number of concurrent requests of one command, and of values that it buffers."""

@@ -29,7 +29,7 @@ from raftkv.cli.words import WORDS_SHOWN, WordError, show_word, show_words, unes
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.kv import RaftKV
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
     from raftkv.client.values import Value
 
     Pair = tuple[bytes, Value]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftkv.client.members import MemberChange
+from raftkv.client.admin.members import MemberChange
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.member_messages import MemberOp

@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.cli.commands.admin.endangered_transactions import find_endangered, warning_lines
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.fakes import FakeControllers
 from tests.virtual import run_virtual

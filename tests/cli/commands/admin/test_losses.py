@@ -13,7 +13,7 @@ from raftkv.cli.confirmation import preview_of, question_about
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute
 from raftkv.cli.words import split_words
-from raftkv.client.losses import Forecast
+from raftkv.client.admin.losses import Forecast
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.fakes import FakeControllers, Shell
 

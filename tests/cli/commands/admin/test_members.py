@@ -11,7 +11,7 @@ from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import interrupted
 from raftkv.cli.words import split_words
-from raftkv.client.members import MemberChange
+from raftkv.client.admin.members import MemberChange
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import BadRequest, Timeout
 from tests.cli.commands.admin.fake_members import NEXT, World, member

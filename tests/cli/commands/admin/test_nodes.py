@@ -25,9 +25,9 @@ from raftkv.cli.top.poll import Watch
 from raftkv.cli.top.view import View, body
 from raftkv.cli.words import split_words
 from raftkv.client.admin import nodes as sdk
+from raftkv.client.admin.losses import foresee
 from raftkv.client.admin.status import SEE_NODES
 from raftkv.client.admin.upgrade import releases
-from raftkv.client.losses import foresee
 from raftkv.protocol.errors import BadRequest, NotLeader, Unavailable
 from raftkv.protocol.member_messages import MANAGED
 from raftkv.protocol.node_records import CONTROLLERS as CONTROLLER_GROUP

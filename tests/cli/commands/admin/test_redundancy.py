@@ -12,7 +12,7 @@ from raftkv.cli.commands.admin.status.redundancy import NO_GROUP_JOINED, Voter, 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.health_forms import HEALTH
 from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
-from raftkv.client.members import Group
+from raftkv.client.admin.members import Group
 from raftkv.machines.controller.balance import rebalance
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable

@@ -12,10 +12,10 @@ import pytest
 from raftkv.cli.commands.admin.shards.report import ShardReport, ShardRow, size_causes
 from raftkv.cli.commands.admin.shards.table import SHARDS
 from raftkv.cli.output.forms import width_of
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.inspection import inspect
 from raftkv.client.admin.shard_load import ShardLoad, loads_between
 from raftkv.client.admin.shard_sizes import KeySize, ShardSize, TagSize
-from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.monitoring.inspection import census, sizes
 from raftkv.machines.slots import shard_of

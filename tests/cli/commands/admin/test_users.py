@@ -26,7 +26,7 @@ from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.watcher import Notice, Watcher
 from raftkv.cli.top.poll import Watch
 from raftkv.cli.words import split_words
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.messages import Hello, Verb

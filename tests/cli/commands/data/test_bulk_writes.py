@@ -14,7 +14,7 @@ from raftkv.cli.commands.data.bulk_writes import BulkWrites
 from raftkv.cli.commands.data.incoming import Incoming
 from raftkv.cli.files.records import Record
 from raftkv.client import batches
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.cli.commands.secured import Simulated
 from tests.cli.fakes import FakeCollections, FakeKv

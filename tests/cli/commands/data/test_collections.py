@@ -16,7 +16,7 @@ from raftkv.cli.files.json_pairs import EXPIRES
 from raftkv.cli.session import Session, Settings
 from raftkv.client import collections
 from raftkv.client.collections import Collections
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.cli.clusters import run

@@ -15,7 +15,7 @@ from raftkv.cli.commands.data.deploying import deploy
 from raftkv.cli.commands.data.importing import IMPORT
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.session import Session, Settings
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.errors import Denied
 from tests.cli.clusters import run
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401

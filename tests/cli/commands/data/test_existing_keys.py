@@ -8,7 +8,7 @@ import pytest
 from raftkv.cli.commands.data import incoming
 from raftkv.client import batches
 from raftkv.client.collections import Collections
-from raftkv.client.transactions import Transaction
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.errors import Busy
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.client.clients import blocking, other  # noqa: F401

@@ -16,7 +16,7 @@ from raftkv.cli.oneshot import error_message, interrupted, run_one
 from raftkv.cli.session import Session
 from raftkv.cli.shell.prompt import prompt_pieces
 from raftkv.cli.words import split_words
-from raftkv.client.transactions import TxnPhase
+from raftkv.client.txn.transaction import TxnPhase
 from raftkv.protocol.error_details import Details
 from raftkv.protocol.errors import Aborted, Busy, CommitUnknown, Conflict, Timeout
 from tests.cli.fakes import FakeValue, Shell

@@ -126,7 +126,7 @@ def test_a_condition_decides_the_whole_transaction(cli, stored, blocking, condit
 
 
 def test_a_condition_that_stops_holding_fails_the_commit(cli, stored, other, monkeypatch):
-    from raftkv.client.transactions import Transaction
+    from raftkv.client.txn.transaction import Transaction
 
     commit = Transaction._commit
     monkeypatch.setattr(Transaction, "_commit", lambda self: other.set("lock", "theirs") and commit(self))

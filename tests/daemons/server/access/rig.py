@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
-from raftkv.client.controllers import Controllers
+from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.daemon import Daemon
 from raftkv.machines.txids import make_txid

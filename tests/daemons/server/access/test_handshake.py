@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.direct import client_hello
+from raftkv.client.rpc.direct import client_hello
 from raftkv.protocol.credentials import KIND_CHALLENGE, KIND_PROOF, ClusterKey, Password, answer_challenge
 from raftkv.protocol.errors import Busy, Denied, Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster
 from raftkv.protocol.frames import LENGTH

@@ -25,7 +25,7 @@ from raftkv.protocol.requests.inspection import InspectSizes
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
     from raftkv.cli.session import Session
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.inspection import RoomReply
 
 SAMPLE_S_MIN = 3.0

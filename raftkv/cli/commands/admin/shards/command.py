@@ -16,7 +16,7 @@ from raftkv.client.admin.shard_sizes import SizeScan
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
     from raftkv.cli.session import Session
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
 
 SAMPLE_S = 1.0
 HANDOFF_PAUSES_S = (0, 0.1, 0.4)

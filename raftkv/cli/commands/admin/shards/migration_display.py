@@ -22,7 +22,7 @@ from raftkv.client.admin.status import Poller
 from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
 
 RATE_WINDOW_S = 10.0

@@ -19,7 +19,7 @@ from raftkv.client.admin.status import UNFORMED, Poller, leaders_of, poll_status
 from raftkv.client.tasks import gather_ordered
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.status import StatusReply
 

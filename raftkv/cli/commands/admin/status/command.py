@@ -28,14 +28,14 @@ from raftkv.cli.commands.admin.status.replica_health import NO_MAJORITY, replica
 from raftkv.cli.commands.admin.status.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
 from raftkv.client.admin import nodes
+from raftkv.client.admin.members import Group, coordinator_groups, members_of
 from raftkv.client.admin.past_owners import Past, look_back
 from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of, responding
-from raftkv.client.members import Group, coordinator_groups, members_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
 from raftkv.protocol.transport.channel import OutdatedServer
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.status import StatusReply
 

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
+from raftkv.client.admin.members import Group, View
 from raftkv.client.admin.status import SEE_NODES, is_managed
-from raftkv.client.members import Group, View
 from raftkv.machines.placement import critical_domains, failures_tolerated, host_of, is_local, zone_names
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:
-    from raftkv.client.controllers import Controllers
+    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.status import StatusReply
 

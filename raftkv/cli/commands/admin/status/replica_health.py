@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from raftkv.cli.commands.admin.members import mistake_text
 from raftkv.cli.output.results import ReplicaHealth
+from raftkv.client.admin.members import Members, View, members_of
 from raftkv.client.admin.status import UNFORMED, Answers
-from raftkv.client.members import Members, View, members_of
 from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import transactions
 from raftkv.client.rpc import replicas
-from raftkv.client.transactions import TxnPhase
 from raftkv.client.txn import locking
+from raftkv.client.txn import transaction as transactions
+from raftkv.client.txn.transaction import TxnPhase
 from raftkv.client.values import Value
 from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.txids import make_txid

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import attempts
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import replicas
-from raftkv.client.transactions import Transaction
-from raftkv.client.txn_status import TxnStatus
+from raftkv.client.txn import attempts
+from raftkv.client.txn.status import TxnStatus
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol import errors

@@ -21,14 +21,14 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftkv.client.attempts import Attempts
 from raftkv.client.blocking.runner import CLOSED, Runner
 from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.blocking.waiting import caller_id
 from raftkv.client.ranges.scan import key_range, strings_in
 from raftkv.client.ranges.selection import OMITTED
-from raftkv.client.transactions import Transaction, TxnPhase
+from raftkv.client.txn.attempts import Attempts
 from raftkv.client.txn.scanned import ScanOptions
+from raftkv.client.txn.transaction import Transaction, TxnPhase
 from raftkv.client.values import Value, Values, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.requests.reads import TYPED
@@ -36,7 +36,7 @@ from raftkv.protocol.runtime.signal_errors import is_from_signal_handler
 from raftkv.protocol.runtime.unpatched import green_library
 
 if TYPE_CHECKING:
-    from raftkv.client.sync_watch import SyncKeptKey
+    from raftkv.client.blocking.watch import SyncKeptKey
 
 T = TypeVar("T")
 
@@ -207,7 +207,7 @@ class SyncTransaction:
 
         The servers check this atomically with the commit, so a holder that was paused can't write after its successor.
         """
-        from raftkv.client.sync_watch import SyncKeptKey
+        from raftkv.client.blocking.watch import SyncKeptKey
 
         if not isinstance(held, SyncKeptKey):
             raise TypeError(f"guard needs a lock or kept key of this blocking client, not {type(held).__name__}")

@@ -18,13 +18,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
+from raftkv.client.admin.controllers import Controllers, Status
+from raftkv.client.admin.members import MemberChange
 from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks, items_of
 from raftkv.client.blocking.runner import Runner
 from raftkv.client.blocking.scans import blocking_items, blocking_scan
 from raftkv.client.blocking.shortcut import Shortcut, value_in
-from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV
-from raftkv.client.members import MemberChange
 from raftkv.client.ranges.scan import key_range
 from raftkv.client.ranges.selection import OMITTED
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, is_tracing
@@ -35,16 +35,16 @@ from raftkv.protocol.member_messages import MemberOp
 if TYPE_CHECKING:
     import ssl
 
-    from raftkv.client.losses import Forecast
+    from raftkv.client.admin.losses import Forecast
+    from raftkv.client.admin.users import UserChange, Users
+    from raftkv.client.blocking.snapshots import SyncSnapshot
+    from raftkv.client.blocking.transactions import SyncTransaction
+    from raftkv.client.blocking.watch import SyncKeptKey, SyncLock, SyncWatch
     from raftkv.client.recipes.observers import Leader
-    from raftkv.client.sync_snapshots import SyncSnapshot
-    from raftkv.client.sync_transactions import SyncTransaction
-    from raftkv.client.sync_watch import SyncKeptKey, SyncLock, SyncWatch
-    from raftkv.client.txn_status import TxnStatus
+    from raftkv.client.txn.status import TxnStatus
     from raftkv.client.undo.changes import PastChange
     from raftkv.client.undo.prefixes import Undone
     from raftkv.client.undo.rules import Retention
-    from raftkv.client.users import UserChange, Users
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.credentials import ClusterKey
 
@@ -364,7 +364,7 @@ class SyncRaftKV:
         several groups that briefly pauses writes, and needs coordinators. A read raises SnapshotLost if a replica that
         holds the snapshot has restarted.
         """
-        from raftkv.client.sync_snapshots import SyncSnapshot
+        from raftkv.client.blocking.snapshots import SyncSnapshot
 
         return SyncSnapshot(self._kv.snapshot(), self._runner)
 
@@ -449,7 +449,7 @@ class SyncRaftKV:
         is `after`. With `initial` and no token, it first lists the current pairs. `keys_only` omits values.
         With `keep_waiting`, a watch that has started waits through outages of any length, instead of raising.
         """
-        from raftkv.client.sync_watch import SyncWatch
+        from raftkv.client.blocking.watch import SyncWatch
 
         watch = self._kv.watch(
             prefix, key=key, initial=initial, after=after, keys_only=keys_only, keep_waiting=keep_waiting
@@ -465,7 +465,7 @@ class SyncRaftKV:
         background, and expires `ttl_s` after its holder has died. A paused holder may not notice in time that it has
         lost the lock, so protect resources with `fence`, or with a transaction's `guard`.
         """
-        from raftkv.client.sync_watch import SyncLock
+        from raftkv.client.blocking.watch import SyncLock
 
         return SyncLock(self._kv.lock(name, ttl_s=ttl_s, wait_s=wait_s), self._runner)
 
@@ -478,7 +478,7 @@ class SyncRaftKV:
         wait_s: float | timedelta | None = None,
     ) -> SyncLock:
         """Like `lock`, but publish `value` to `observe` while holding the lock: the holder is the election's leader."""
-        from raftkv.client.sync_watch import SyncLock
+        from raftkv.client.blocking.watch import SyncLock
 
         return SyncLock(self._kv.campaign(name, value, ttl_s=ttl_s, wait_s=wait_s), self._runner)
 
@@ -502,7 +502,7 @@ class SyncRaftKV:
 
         An existing value is overwritten. If the process dies, the key expires within `ttl_s`.
         """
-        from raftkv.client.sync_watch import SyncKeptKey
+        from raftkv.client.blocking.watch import SyncKeptKey
 
         return SyncKeptKey(self._kv.keep(key, value, ttl_s=ttl_s), self._runner)
 
@@ -512,7 +512,7 @@ class SyncRaftKV:
         The transaction commits at the end of the block, and aborts if the block raises an exception. It is not retried:
         Conflict or Aborted means that nothing was written. Use `run_transaction` for automatic retries.
         """
-        from raftkv.client.sync_transactions import SyncTransaction
+        from raftkv.client.blocking.transactions import SyncTransaction
 
         return SyncTransaction(self._kv.transaction(), self._runner, self._shortcut)
 
@@ -526,7 +526,7 @@ class SyncRaftKV:
         If `body` raises, the transaction is aborted. CommitUnknown means that the transaction may have committed, so it
         is not retried. `body` is an `async def` for the asyncio client, and a plain function for the blocking client.
         """
-        from raftkv.client.sync_transactions import run_transaction
+        from raftkv.client.blocking.transactions import run_transaction
 
         with self._kv._cluster.span("run_transaction", nests=True):
             return run_transaction(self._kv.attempts(), self._runner, self._shortcut, body)
@@ -635,7 +635,7 @@ class SyncControllers:
     ) -> MemberChange:
         """Start to replace, add or remove the replica with ID `place`, and return once the request is committed.
 
-        The group's leader completes the change; `raftkv.client.members` reports its progress. `role` is the role of the
+        The group's leader completes the change; `raftkv.client.admin.members` reports its progress. `role` is the role of the
         group's daemons, and `gid` is ignored for controllers. `address` is the new daemon's address, by default that of
         the replica it replaces. `seen` is the log index of the membership that the caller last saw, or -1.
 

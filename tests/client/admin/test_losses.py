@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import losses
-from raftkv.client.controllers import Controllers
-from raftkv.client.losses import Forecast, HeldShard, HeldShards, divide, foresee, foresee_coordinators
+from raftkv.client.admin import losses
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.admin.losses import Forecast, HeldShard, HeldShards, divide, foresee, foresee_coordinators
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import (

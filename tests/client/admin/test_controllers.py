@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.client.controllers import Controllers
-from raftkv.client.members import MemberChange
+from raftkv.client.admin.controllers import Controllers
+from raftkv.client.admin.members import MemberChange
 from raftkv.client.rpc.sessions import WINDOW
 from raftkv.machines.sessions import SESSION_REPLIES_MAX
 from raftkv.protocol import errors

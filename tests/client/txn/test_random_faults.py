@@ -16,8 +16,8 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import replicas, retry
-from raftkv.client.transactions import Transaction
 from raftkv.client.txn import locking
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import Verb

@@ -25,7 +25,7 @@ from typing import TypeVar
 from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import Cluster, ReadAt
 from raftkv.client.rpc.deadlines import task_deadline
-from raftkv.client.transactions import Transaction, TxnPhase
+from raftkv.client.txn.transaction import Transaction, TxnPhase
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
 from raftkv.protocol.limits import TXN_KEYS_MAX

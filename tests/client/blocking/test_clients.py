@@ -8,8 +8,8 @@ from types import FrameType
 
 import pytest
 
-from raftkv.client.sync import SyncControllers, SyncRaftKV
-from raftkv.client.sync_transactions import SyncTransaction
+from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
+from raftkv.client.blocking.transactions import SyncTransaction
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Interrupted, Timeout, Unavailable
 from raftkv.protocol.messages import Verb

@@ -10,7 +10,7 @@ from types import FrameType
 
 import pytest
 
-from raftkv.client.sync import SyncRaftKV
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
 from tests.client.interrupts import interrupt_when

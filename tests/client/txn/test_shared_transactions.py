@@ -7,9 +7,9 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
+from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.sync import SyncRaftKV
-from raftkv.client.transactions import Transaction, TxnPhase
+from raftkv.client.txn.transaction import Transaction, TxnPhase
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, RaftKVError
 from raftkv.protocol.messages import Verb
 from tests.acceptance.kv_rig import Rig

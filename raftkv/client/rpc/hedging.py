@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from _queue import Empty, SimpleQueue
 
-from raftkv.client.direct import NOT_LEADER, UNAVAILABLE, answer_in, leader_in
+from raftkv.client.rpc.direct import NOT_LEADER, UNAVAILABLE, answer_in, leader_in
 from raftkv.protocol.runtime.native_thread import NativeThread
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftkv.client.direct import Link
+    from raftkv.client.rpc.direct import Link
 
 HEDGE_AFTER_S = 0.002
 """The first replica's head start. On a fast network it saves the other connections; on a slow one it is negligible."""

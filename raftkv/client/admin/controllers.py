@@ -16,8 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from raftkv.client.admin.joins import correction, former_addresses
-from raftkv.client.admin.past_owners import all_configs
-from raftkv.client.losses import (
+from raftkv.client.admin.losses import (
     Forecast,
     HeldShards,
     foresee,
@@ -25,7 +24,9 @@ from raftkv.client.losses import (
     living,
     status_unless_dead,
 )
-from raftkv.client.members import MemberChange
+from raftkv.client.admin.members import MemberChange
+from raftkv.client.admin.past_owners import all_configs
+from raftkv.client.admin.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
 from raftkv.client.ranges.selection import OMITTED, prefix_of_grant
 from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
@@ -33,7 +34,6 @@ from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
 from raftkv.machines.commands.base import CONTROLLERS_SHARD, NO_SESSION
 from raftkv.machines.commands.controller import (
     Allow,
@@ -342,7 +342,7 @@ class Controllers:
     ) -> MemberChange:
         """Start to replace, add or remove the replica with ID `place`, and return once the request is committed.
 
-        The group's leader completes the change; `raftkv.client.members` reports its progress. `role` is the role of the
+        The group's leader completes the change; `raftkv.client.admin.members` reports its progress. `role` is the role of the
         group's daemons, and `gid` is ignored for controllers. `address` is the new daemon's address, by default that of
         the replica it replaces. `seen` is the log index of the membership that the caller last saw, or -1.
 
