@@ -64,7 +64,7 @@ MODULES = (
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""
 MANUAL = ("*.md", "docs/**/*.md", "deploy/systemd/*", "compose/alerts.yml", "examples/*.*")
-"""As in raftkv/cli/manual/pages.py."""
+"""As in raftkv/cli/tools/manual/pages.py."""
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"
 REQUIRED_TO_COMPILE = ["mypy>=2.5,<2.6", "msgspec>=0.23,<0.24"]
 """With the same bounds as in pyproject.toml. Each minor release of mypy changes what type-checks and what code is
@@ -202,7 +202,7 @@ class BuildWithManual(build_py):
     def run(self) -> None:
         super().run()
         for file in (file for pattern in MANUAL for file in Path().glob(pattern)):
-            copy = Path(self.build_lib, "raftkv/cli/manual/files", file)
+            copy = Path(self.build_lib, "raftkv/cli/tools/manual/files", file)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, copy)
 

@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 CPUS = "raftkv/protocol/runtime/cpus.py"
 SOURCES = ["raftkv/__init__.py", CPUS, "raftkv/raft/__init__.py", "raftkv/raft/core.py", "raftkv/raft/invariants.py"]
-PACKED = sorted([*SOURCES, "raftkv/cli/manual/files/README.md"])
+PACKED = sorted([*SOURCES, "raftkv/cli/tools/manual/files/README.md"])
 
 MYPYC = """
 import os, signal, sys
@@ -224,7 +224,7 @@ def test_the_supported_versions_are_the_same_everywhere() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert f"\nPYTHON_VERSIONS := {versions}\n" in makefile and f"\nCLIENT_PYTHON := 3.{end}\n" in makefile
     assert f"sys.version_info < (3, {end})" in (ROOT / "setup.py").read_text(encoding="utf-8")
-    explanation = (ROOT / "raftkv/cli/server_packages.py").read_text(encoding="utf-8")
+    explanation = (ROOT / "raftkv/cli/tools/server_packages.py").read_text(encoding="utf-8")
     assert f"< (3, {end})" in explanation and f"Python 3.{first} to 3.{end - 1}" in explanation
     for script in ("scripts/set-up-venv", ".ci/run"):
         assert f"(3, {first}) <= sys.version_info < (3, {end})" in (ROOT / script).read_text(encoding="utf-8")

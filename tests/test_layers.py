@@ -65,7 +65,7 @@ THREADS_ALLOWED = {
     "client/rpc/direct.py",
     "client/rpc/hedging.py",
     "client/blocking/runner.py",
-    "cli/commands/admin/backups/files.py",
+    "cli/ctl/backups/files.py",
     "kubernetes/labeler.py",
 }
 

@@ -14,7 +14,7 @@ from bench.age.subjects import TIMEOUT_S, Subject, open_files
 from bench.common import memory_of
 from raftkv.backup import instant
 from raftkv.backup.requests import BackupClient
-from raftkv.cli.commands.admin.status.command import cluster_health
+from raftkv.cli.ctl.status.command import cluster_health
 
 Figures = dict[str, float]
 REPEATS = 9

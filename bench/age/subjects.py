@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from bench.age.fast_clock import FastController
-from raftkv.cli.commands.admin.shards.migration_wait import wait_for_all
+from raftkv.cli.ctl.shards.migration_wait import wait_for_all
 from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, supervised

@@ -65,7 +65,7 @@ def _run(program: str, arguments: Sequence[str]) -> None:
         if program == "raftkv":
             status = _run_click(arguments)
         else:
-            from raftkv.cli.programs import main
+            from raftkv.cli.interpreter.programs import main
 
             status = main(program, arguments, sent_with)
         interrupts.ignore()
@@ -88,23 +88,23 @@ _NEED_SERVER_PACKAGES = (
     *(["local", each] for each in ("up", "add", "start")),
 )
 _COMMANDS = {  # name: module, its click command, summary; without a module, `raftkv()` has dealt with it before click
-    "node": ("raftkv.cli.node", "node", "Run all daemons of one machine, in a cluster that repairs itself."),
-    "controller": ("raftkv.cli.daemons", "controller", "Run one controller replica."),
-    "shardkv": ("raftkv.cli.daemons", "shardkv", "Run one replica of a group that serves shards."),
-    "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one transaction coordinator replica."),
-    "http": ("raftkv.cli.gateway.command", "http", "Serve a cluster's HTTP API, for curl and any language."),
-    "health": ("raftkv.cli.daemon_health", "health", "Check the health of one daemon."),
-    "local": ("raftkv.cli.local.command", "local", "Start, stop and inspect a cluster on this machine."),
-    "demo": ("raftkv.cli.demo.command", "demo", "Watch a disposable cluster survive three failures and a mistake."),
-    "secure": ("raftkv.cli.secure.command", "secure", "Create a cluster's credentials: one file for each host."),
-    "setup": ("raftkv.cli.secure.setup", "setup", "Install a host's file from `raftkv secure`, and start its node."),
-    "salvage": ("raftkv.cli.salvage.command", "salvage", "Make a backup from data directories, without a quorum."),
-    "bench": ("raftkv.cli.bench", "bench", "Benchmark a running cluster; report throughput and latency."),
-    "top": ("raftkv.cli.top.screen", "top", "Monitor leaders, lag, rates, shards, transactions and events."),
-    "manual": ("raftkv.cli.manual.command", "manual", "Read or search the manual; print systemd units and alerts."),
-    "completion": ("raftkv.cli.completion", "completion", "Print a shell completion script."),
-    "sim": ("raftkv.cli.verification", "sim", "Run the real daemons in a deterministic simulation, once per seed."),
-    "check": ("raftkv.cli.verification", "check", "Check a recorded client history for linearizability."),
+    "node": ("raftkv.cli.tools.node", "node", "Run all daemons of one machine, in a cluster that repairs itself."),
+    "controller": ("raftkv.cli.tools.daemons", "controller", "Run one controller replica."),
+    "shardkv": ("raftkv.cli.tools.daemons", "shardkv", "Run one replica of a group that serves shards."),
+    "coordinator": ("raftkv.cli.tools.daemons", "coordinator", "Run one transaction coordinator replica."),
+    "http": ("raftkv.cli.tools.http", "http", "Serve a cluster's HTTP API, for curl and any language."),
+    "health": ("raftkv.cli.tools.daemon_health", "health", "Check the health of one daemon."),
+    "local": ("raftkv.cli.tools.local.command", "local", "Start, stop and inspect a cluster on this machine."),
+    "demo": ("raftkv.cli.tools.demo.command", "demo", "Watch a disposable cluster survive three failures and a mistake."),
+    "secure": ("raftkv.cli.tools.secure.command", "secure", "Create a cluster's credentials: one file for each host."),
+    "setup": ("raftkv.cli.tools.secure.setup", "setup", "Install a host's file from `raftkv secure`, and start its node."),
+    "salvage": ("raftkv.cli.tools.salvage.command", "salvage", "Make a backup from data directories, without a quorum."),
+    "bench": ("raftkv.cli.tools.bench", "bench", "Benchmark a running cluster; report throughput and latency."),
+    "top": ("raftkv.cli.tools.top.screen", "top", "Monitor leaders, lag, rates, shards, transactions and events."),
+    "manual": ("raftkv.cli.tools.manual.command", "manual", "Read or search the manual; print systemd units and alerts."),
+    "completion": ("raftkv.cli.tools.completion", "completion", "Print a shell completion script."),
+    "sim": ("raftkv.cli.tools.verification", "sim", "Run the real daemons in a deterministic simulation, once per seed."),
+    "check": ("raftkv.cli.tools.verification", "check", "Check a recorded client history for linearizability."),
     "ctl": ("", "", "Shard map and health: Join, Leave, Move, Query, Status (the same as raftkv-ctl)."),
     "kv": ("", "", "Keys and values: Put, Get, Append, Delete, Cas, Scan (the same as raftkv-kv)."),
 }
@@ -131,7 +131,7 @@ def _root() -> click.Group:
 
     import click
 
-    from raftkv.cli import config_file
+    from raftkv.cli.settings import config_file
 
     class LazyGroup(click.Group):
         """A group whose sub-commands live in modules that are not imported yet."""
@@ -179,7 +179,7 @@ def _root() -> click.Group:
 
 def _program_with(name: str) -> str:
     """Return which program has a command of that name: kv or ctl. The text is empty if none has, or both."""
-    from raftkv.cli.programs import command_table
+    from raftkv.cli.interpreter.programs import command_table
 
     found = [program for program in ("kv", "ctl") if name.lower() in command_table(f"raftkv-{program}").by_name]
     return found[0] if len(found) == 1 else ""
@@ -193,7 +193,7 @@ def _place_in_config(error: click.UsageError) -> str:
     from click import BadParameter
     from click.core import ParameterSource
 
-    from raftkv.cli import config_file
+    from raftkv.cli.settings import config_file
 
     if not isinstance(error, BadParameter) or error.ctx is None or error.param is None or error.param.name is None:
         return ""
@@ -208,7 +208,7 @@ def _require_server_packages(arguments: list[str]) -> None:
     for command in _NEED_SERVER_PACKAGES:
         if arguments[: len(command)] == command and not {"-h", "--help"}.intersection(arguments):
             from raftkv.cli.exit_codes import ExitCode, LocalFailure
-            from raftkv.cli.server_packages import missing_packages
+            from raftkv.cli.tools.server_packages import missing_packages
 
             if problem := missing_packages(f"`{' '.join(command)}`"):
                 raise LocalFailure(problem, ExitCode.REFUSED_FOR_GOOD if command in _DAEMONS else ExitCode.REFUSED)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 
-from raftkv.cli.catalogue import TABLE_PROGRAMS, CommandRow, OptionRow, programs, shell_rows
 from raftkv.cli.shell.backslash import SHELL_HELP
+from raftkv.cli.tools.catalogue import TABLE_PROGRAMS, CommandRow, OptionRow, programs, shell_rows
 
 _HEAD = """\
 # Command reference

@@ -118,7 +118,7 @@ def cluster(
     Raises ValueError for a count below 1, and ClusterError if the cluster fails to start or has crashed by the end of
     the block. It can't start on Python 3.15 or later, which only clients support.
     """
-    from raftkv.cli.server_packages import missing_packages
+    from raftkv.cli.tools.server_packages import missing_packages
 
     counts = {"groups": groups, "replicas": replicas, "shards": shards}
     for name, count in counts.items():

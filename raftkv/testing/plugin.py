@@ -26,7 +26,7 @@ CREATED_EARLIER = (
 @pytest.fixture(scope="session")
 def _raftkv_empty_cluster() -> Iterator[Callable[[], Cluster]]:
     """A function that returns an empty cluster: the previous one if it can be reset, which is much faster."""
-    from raftkv.cli.server_packages import missing_packages
+    from raftkv.cli.tools.server_packages import missing_packages
 
     if problem := missing_packages("the fixture raftkv_cluster"):
         pytest.fail(problem, pytrace=False)

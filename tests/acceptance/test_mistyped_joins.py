@@ -9,12 +9,12 @@ from functools import partial
 
 import pytest
 
-from raftkv.cli.commands.admin.status.command import cluster_health
-from raftkv.cli.commands.parsing import parse
+from raftkv.cli.ctl.status.command import cluster_health
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.oneshot import execute
-from raftkv.cli.session import Session, Settings
-from raftkv.cli.words import split_words
+from raftkv.cli.interpreter.oneshot import execute
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.session import Session, Settings
+from raftkv.cli.interpreter.words import split_words
 from raftkv.daemons.remote.map_follower import MapFollower
 from raftkv.protocol.errors import BadRequest, GroupExists, RaftKVError
 from raftkv.sim.cluster import shards_of

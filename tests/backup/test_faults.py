@@ -22,8 +22,8 @@ import pytest
 from raftkv.backup.instant import Copy, Instant
 from raftkv.backup.manifest import Manifest, decode_manifest
 from raftkv.backup.requests import BackupClient
-from raftkv.cli.commands.admin.backups import backup as backup_command
-from raftkv.cli.programs import main
+from raftkv.cli.ctl.backups import backup as backup_command
+from raftkv.cli.interpreter.programs import main
 from tests.system.backup_commands import KEPT
 
 OS_CALLS = "open close stat lstat fstat listdir scandir readlink mkdir rmdir symlink unlink rename replace pwrite fsync"

@@ -12,7 +12,7 @@ from raftkv.backup import lost_votes
 from raftkv.backup.contents import Contents
 from raftkv.backup.outcomes import ask_outcomes
 from raftkv.backup.requests import BackupClient
-from raftkv.cli.commands.admin.endangered_transactions import find_endangered
+from raftkv.cli.ctl.endangered_transactions import find_endangered
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.shardkv.transactions.participants import NO

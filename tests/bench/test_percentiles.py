@@ -26,7 +26,7 @@ def percentiles_in(source: str) -> list[str]:
 
 @pytest.mark.long
 def test_no_benchmark_computes_percentiles_itself() -> None:
-    paths = [ROOT / "raftkv/cli/bench.py", *ROOT.glob("raftkv/bench/*.py"), *ROOT.glob("bench/**/*.py")]
+    paths = [ROOT / "raftkv/cli/tools/bench.py", *ROOT.glob("raftkv/bench/*.py"), *ROOT.glob("bench/**/*.py")]
     found = [f"{path}: {code}" for path in paths for code in percentiles_in(path.read_text(encoding="utf-8"))]
     assert found == [], "use Histogram.percentile_ns, or Latency of bench/timeline.py"
 

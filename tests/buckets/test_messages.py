@@ -9,7 +9,7 @@ from raftkv.backup import s3
 from raftkv.backup.diagnosis import explain
 from raftkv.backup.errors import BackupError
 from raftkv.backup.settings import Settings, read_settings
-from raftkv.cli.programs import main
+from raftkv.cli.interpreter.programs import main
 from tests.buckets.backups import Files, back_up, bucket_at
 from tests.buckets.mocks import PAGE, empty_store, notes_of_listing, self_signed
 from tests.buckets.proxy import Reply, error

@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from raftkv.cli.programs import main
+from raftkv.cli.interpreter.programs import main
 from tests.buckets.faults import FAULTS
 from tests.buckets.proxy import error, proxy_of
 from tests.buckets.server import SECRET

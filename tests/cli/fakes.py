@@ -9,9 +9,9 @@ from io import BytesIO
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
 
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.session import Session, Settings
 from raftkv.cli.output.printers import Printer
-from raftkv.cli.programs import command_table
-from raftkv.cli.session import Session, Settings
 from raftkv.client.admin.losses import Forecast
 from raftkv.client.admin.members import MemberChange
 from raftkv.client.ranges.names import Name, delimiters_of

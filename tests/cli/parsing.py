@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftkv.cli.command_table import CommandTable
-from raftkv.cli.commands.parsing import Parsed, parse
-from raftkv.cli.programs import command_table
-from raftkv.cli.words import split_words
+from raftkv.cli.interpreter.command_table import CommandTable
+from raftkv.cli.interpreter.parsing import Parsed, parse
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.words import split_words
 
 KV = command_table("raftkv-kv")
 

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.script import Script
+from raftkv.cli.interpreter.script import Script
 from tests.cli.fakes import Shell
 
 

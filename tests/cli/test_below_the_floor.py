@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import SyncRaftKV
-from raftkv.cli.local import state as local_state
+from raftkv.cli.tools.local import state as local_state
 from raftkv.daemons.replica.floor import OBSTACLE_RETRY_S
 from raftkv.protocol.transport.channel import CONNECT_TIMEOUT_S
 from tests.cli.clusters import LocalCluster, Ran, clean_environment, run

@@ -5,11 +5,12 @@ import os
 import click
 import pytest
 
-from raftkv.cli import programs, quick
-from raftkv.cli.credentials import click_target, context_session
+from raftkv.cli import quick
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.interpreter import programs
 from raftkv.cli.main import _root
-from raftkv.cli.top.screen import top
+from raftkv.cli.settings.credentials import click_target, context_session
+from raftkv.cli.tools.top.screen import top
 from raftkv.client.connecting import _arguments
 from raftkv.protocol.errors import BadRequest
 

@@ -7,13 +7,13 @@ import re
 import click
 import pytest
 
-from raftkv.cli.catalogue import OptionRow, programs
-from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.words import Word
 from raftkv.cli.main import _root
-from raftkv.cli.manual.pages import PATHS
-from raftkv.cli.programs import command_table
-from raftkv.cli.words import Word
+from raftkv.cli.tools.catalogue import OptionRow, programs
+from raftkv.cli.tools.manual.pages import PATHS
 from raftkv.client.admin.nodes import REPLICAS_DEFAULT, SHARDS_DEFAULT
 from raftkv.machines.nodes import facts
 from raftkv.machines.nodes.observer import SHUNNED_S_MAX

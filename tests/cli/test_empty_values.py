@@ -14,8 +14,10 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.cli import catalogue, interrupts, main, programs
+from raftkv.cli import interrupts, main
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.interpreter import programs
+from raftkv.cli.tools import catalogue
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.cli.golden import agrees
 from tests.nobody import NOBODY
@@ -55,10 +57,10 @@ READ_ONLY = {
 WITH_PROGRAM_OPTIONS = ("delete --prefix p: --yes", "repair on")
 """All commands of a program share its options and variables, so one line has their rows."""
 STUBBED = (
-    "raftkv.cli.node.run_node",
+    "raftkv.cli.tools.node.run_node",
     "raftkv.daemons.process.main.run_daemon",
-    "raftkv.cli.local.cluster.up",
-    "raftkv.cli.bench._measure",
+    "raftkv.cli.tools.local.cluster.up",
+    "raftkv.cli.tools.bench._measure",
 )
 HARMLESS = {
     "the empty key and the empty value are ordinary data": r"(put|append|incr|delete|cas|keep|edit) .*: argument \w",

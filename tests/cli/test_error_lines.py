@@ -14,12 +14,12 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftkv.cli.calls import run_call
-from raftkv.cli.commands.parsing import parse
-from raftkv.cli.oneshot import error_message
-from raftkv.cli.programs import command_table
-from raftkv.cli.session import Session, Settings
-from raftkv.cli.words import split_words
+from raftkv.cli.interpreter.calls import run_call
+from raftkv.cli.interpreter.oneshot import error_message
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.session import Session, Settings
+from raftkv.cli.interpreter.words import split_words
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV

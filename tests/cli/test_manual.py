@@ -16,7 +16,7 @@ from pathlib import Path
 import pexpect
 import pytest
 
-from raftkv.cli.manual.pages import PATHS
+from raftkv.cli.tools.manual.pages import PATHS
 from raftkv.protocol.timeouts import REDIS_S_MAX
 from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.cli.terminal import Terminal

@@ -29,13 +29,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import raftkv
-from raftkv.cli import programs, quick
-from raftkv.cli.command_table import Call
+from raftkv.cli import quick
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.local.state import new_state, save
-from raftkv.cli.oneshot import execute
+from raftkv.cli.interpreter import programs
+from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.oneshot import execute
 from raftkv.cli.output.printers import Printer
 from raftkv.cli.output.results import Done, Found, Missing, Result
+from raftkv.cli.tools.local.state import new_state, save
 from raftkv.client import writes
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
@@ -59,7 +60,7 @@ from tests.wire import INCR, KEY
 
 TABLE = programs.command_table("raftkv-kv")
 
-NO_FALLBACK = "sys.modules['raftkv.cli.programs'] = None\n"
+NO_FALLBACK = "sys.modules['raftkv.cli.interpreter.programs'] = None\n"
 
 
 class Cluster(FakeCluster):
@@ -382,7 +383,7 @@ def test_tls_imports_nothing_heavy(authority: Authority, login: str, tmp_path: P
         for arguments, output in ((("put", "k", value), "OK"), (("get", "k"), value)):
             code, out, err = kv(served, *options, *arguments, before=LIST_IMPORTS.format(parser="os") + NO_FALLBACK)
             assert (code, out.decode()) == (0, output + "\n"), err
-            assert set(err.split()) - ALLOWED - {"raftkv.cli.programs"} == ALLOWED_WITH_TLS
+            assert set(err.split()) - ALLOWED - {"raftkv.cli.interpreter.programs"} == ALLOWED_WITH_TLS
 
 
 @pytest.mark.long
@@ -670,7 +671,7 @@ def test_repeated_ctrl_c_ends_a_command_whose_output_blocks(served: Served, line
 
 
 AT_EVERY_LINE = f"""{PATIENT}
-import itertools, signal, raftkv.cli.commands.data.kv, raftkv.cli.programs, raftkv.cli.quick, raftkv.client.kv
+import itertools, signal, raftkv.cli.kv.kv, raftkv.cli.interpreter.programs, raftkv.cli.quick, raftkv.client.kv
 os.getpid = lambda: 0  # every run asks the same replicas
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # as scripts/start-quietly does
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.catalogue import CommandRow, programs
 from raftkv.cli.reference import page
+from raftkv.cli.tools.catalogue import CommandRow, programs
 
 ROOT = Path(__file__).parents[2]
 ROWS = {row.path: row for program in programs() for row in program.all()}

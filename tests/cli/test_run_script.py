@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.local.state import REDIS_PORTS_FROM, base_ports
+from raftkv.cli.tools.local.state import REDIS_PORTS_FROM, base_ports
 from tests.cli.clusters import clean_environment, local_up
 from tests.system.resp import Resp
 from tests.waiting import wait_until

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import click
 import pytest
 
-from raftkv.cli import catalogue
+from raftkv.cli.interpreter.programs import command_table
 from raftkv.cli.main import _root
-from raftkv.cli.programs import command_table
+from raftkv.cli.tools import catalogue
 from raftkv.client.settings import CLIENT_KEYS, DAEMON_KEYS
 from raftkv.kubernetes.__main__ import programs as hooks
 from raftkv.sim import main as sim

@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.errors import Conflict
-from tests.cli.commands.secured import WITH_KEY, command
-from tests.cli.commands.sharded import Sharded
+from tests.cli.secured import WITH_KEY, command
+from tests.cli.sharded import Sharded
 from tests.wire import ReadOp
 
 KEYS = [b"key%d" % number for number in range(500)]

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from raftkv.cli.top.poll import Watch
+from raftkv.cli.tools.top.poll import Watch
 from raftkv.client.admin import losses, members, upgrade
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.blocking.clients import SyncRaftKV

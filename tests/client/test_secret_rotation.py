@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 
 import raftkv
-from raftkv.cli.credentials import client_arguments
+from raftkv.cli.settings.credentials import client_arguments
 from raftkv.client.access import Access
 from raftkv.client.rpc.pool import ROTATION_GRACE_S
-from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
+from tests.cli.secured import CONTROLLERS, WITH_KEY, Simulated, command
 
 pytestmark = pytest.mark.long
 

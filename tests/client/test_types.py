@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.manual.pages import PATHS
+from raftkv.cli.tools.manual.pages import PATHS
 from tests.compiled import FILES, environment_of
 
 ROOT = Path(__file__).parents[2]
@@ -47,7 +47,7 @@ def test_every_page_of_the_manual_opens_outside_the_checkout(python: Path, tmp_p
     [packages] = python.parents[1].glob("lib/python*/site-packages")
     program = """
 import sys
-from raftkv.cli.manual import command, pages
+from raftkv.cli.tools.manual import command, pages
 assert pages.ROOT.is_relative_to(sys.argv[1]), pages.ROOT
 for path in sys.argv[2:]:
     command.manual.main([path], standalone_mode=False)

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import raftkv
-from raftkv.cli import catalogue, exit_codes
+from raftkv.cli import exit_codes
+from raftkv.cli.tools import catalogue
 from raftkv.client import settings
 from raftkv.http import openapi
 from raftkv.redis.table import SPECS

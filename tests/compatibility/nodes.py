@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raftkv.cli.commands.admin.nodes.report import members
+from raftkv.cli.ctl.nodes.report import members
 from raftkv.protocol.replies.nodes import Overview
 from tests.cli.clusters import Ran
 from tests.compatibility.procedure import HOST, MISSED_DEADLINE, check_release, release

@@ -11,8 +11,8 @@ from collections.abc import Callable, Container, Iterable
 
 import pytest
 
-from raftkv.cli.local.cluster import daemon_arguments, require_state
-from raftkv.cli.local.state import LocalProcess
+from raftkv.cli.tools.local.cluster import daemon_arguments, require_state
+from raftkv.cli.tools.local.state import LocalProcess
 from raftkv.daemons.failpoints import FLOOR_NAMES
 from raftkv.protocol.levels import FLOOR, PRESENT
 from tests.compatibility.data import KILLED

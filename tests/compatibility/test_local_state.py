@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.admin.members import ReplicaName
-from raftkv.cli.local import notes as local_notes
-from raftkv.cli.local.members import new_process
-from raftkv.cli.local.state import add_metrics, add_redis, load, new_state, save
+from raftkv.cli.ctl.members import ReplicaName
+from raftkv.cli.tools.local import notes as local_notes
+from raftkv.cli.tools.local.members import new_process
+from raftkv.cli.tools.local.state import add_metrics, add_redis, load, new_state, save
 from tests.compatibility.old_release import old_environment
 
 SAVE_AGAIN = """
 import sys
 from pathlib import Path
-from raftkv.cli.local.state import load, save
+from raftkv.cli.tools.local.state import load, save
 
 directory = Path(sys.argv[1])
 state = load(directory)

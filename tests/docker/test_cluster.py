@@ -12,7 +12,7 @@ from pathlib import Path
 import pexpect
 import pytest
 
-from raftkv.cli.manual.pages import PATHS
+from raftkv.cli.tools.manual.pages import PATHS
 from tests.docker import stack
 from tests.docker.load import Load
 from tests.manual import read

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.secure.directory import INSTALLED, daemon_settings
-from tests.cli.secure.handshakes import handshake
+from raftkv.cli.tools.secure.directory import INSTALLED, daemon_settings
+from tests.cli.tools.secure.handshakes import handshake
 from tests.docker import stack
 from tests.docker.scripts import run_script
 

@@ -5,8 +5,8 @@ from contextlib import suppress
 
 import msgpack
 
-from raftkv.cli.commands.data.watch_state import StateFile
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.kv.watch_state import StateFile
 from raftkv.client.watch.cursors import COMPRESSED, PLAIN, Cursor, Scope, _text, covers_once, decode_token, encode_token
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import SHARDS_MAX

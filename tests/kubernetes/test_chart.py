@@ -14,9 +14,9 @@ import yaml
 from cryptography import x509
 
 import raftkv
-from raftkv.cli.gateway.command import http
-from raftkv.cli.node import node
-from raftkv.cli.secure.directory import INSTALLED, daemon_settings
+from raftkv.cli.tools.http import http
+from raftkv.cli.tools.node import node
+from raftkv.cli.tools.secure.directory import INSTALLED, daemon_settings
 from raftkv.kubernetes.__main__ import programs
 from raftkv.kubernetes.api import SERVING_LABEL
 from raftkv.kubernetes.nodes import METRICS_PORT, PORT
@@ -24,7 +24,7 @@ from raftkv.kubernetes.release import DIAL, JOBS, TLS_ENABLED, Generated
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.limits import SHARDS_MAX
 from raftkv.protocol.node_records import NODES_MAX
-from tests.cli.secure.handshakes import handshake
+from tests.cli.tools.secure.handshakes import handshake
 from tests.docker.scripts import run_script
 from tests.kubernetes import argo
 from tests.kubernetes.tools import CHART, PAGE, helm

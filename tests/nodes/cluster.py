@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from raftkv.cli.commands.admin.nodes.report import NodeReport, leaders, members
+from raftkv.cli.ctl.nodes.report import NodeReport, leaders, members
 from raftkv.client.admin import nodes as sdk
 from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.replies.nodes import NodeSummary, Overview

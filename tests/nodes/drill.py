@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from raftkv.cli.commands.admin.nodes.report import leaders, members
+from raftkv.cli.ctl.nodes.report import leaders, members
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import run

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from raftkv.cli.commands.admin.nodes.report import members
+from raftkv.cli.ctl.nodes.report import members
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.node_records import COORDINATOR, METRICS_PORT, NODE_PORTS, GroupState, slot_address

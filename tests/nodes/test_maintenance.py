@@ -14,7 +14,7 @@ from contextlib import suppress
 import pytest
 import redis
 
-from raftkv.cli.commands.admin.nodes.report import members
+from raftkv.cli.ctl.nodes.report import members
 from raftkv.client.kv import RaftKV
 from raftkv.kubernetes import nodes as hook
 from raftkv.kubernetes.api import Pod

@@ -122,7 +122,7 @@ def test_source_requests_status_only_through_the_typed_module() -> None:
         "raftkv/client/admin/status.py",
         "raftkv/client/admin/controllers.py",  # the public API
         "raftkv/client/blocking/clients.py",
-        "raftkv/cli/daemon_health.py",  # casts the reply
+        "raftkv/cli/tools/daemon_health.py",  # casts the reply
         "raftkv/backup/clocks.py",  # casts the reply
         "raftkv/backup/exposure.py",  # ignores the reply
         "raftkv/sim/cluster.py",  # ignores the reply

@@ -20,7 +20,7 @@ from unittest.mock import patch
 import pytest
 
 from raftkv.backup.directory import Directory
-from raftkv.cli.salvage.running import Request, run
+from raftkv.cli.tools.salvage.running import Request, run
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.storage.disk import OsDisk

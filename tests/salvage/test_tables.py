@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.backup.directory import Directory
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.salvage.running import Request, run
+from raftkv.cli.tools.salvage.running import Request, run
 from raftkv.salvage.tables import merge, oldest_first, repair
 from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.rocks.manifest import read_tables

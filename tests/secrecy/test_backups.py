@@ -11,7 +11,7 @@ import raftkv.testing
 from raftkv.backup.directory import Directory
 from raftkv.client.admin.controllers import Controllers
 from raftkv.protocol.transport.connection import Connection
-from tests.cli.commands.secured import command
+from tests.cli.secured import command
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,7 @@ from raftkv.client.access import Access
 from raftkv.client.rpc import direct
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection
-from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated
+from tests.cli.secured import CONTROLLERS, WITH_KEY, Simulated
 
 A, B, C = "10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000"
 

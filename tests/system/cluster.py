@@ -18,7 +18,7 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Any
 
-from raftkv.cli.commands.admin.shards.migration_wait import wait_for_level
+from raftkv.cli.ctl.shards.migration_wait import wait_for_level
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of

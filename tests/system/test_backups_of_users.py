@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.commands.secured import KEY, WITH_KEY, Login, Ran, command
+from tests.cli.secured import KEY, WITH_KEY, Login, Ran, command
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until
 

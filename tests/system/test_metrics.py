@@ -225,7 +225,7 @@ def test_an_address_that_can_t_be_had_is_one_line(cluster: Cluster, tmp_path: Pa
 @pytest.mark.release
 def test_who_doesn_t_ask_for_metrics_doesn_t_pay_for_the_import() -> None:
     code = (
-        "import sys, raftkv.daemons.process.main, raftkv.cli.daemons\n"
+        "import sys, raftkv.daemons.process.main, raftkv.cli.tools.daemons\n"
         "assert not {'prometheus_client', 'raftkv.daemons.monitoring.metrics'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -9,7 +9,7 @@ import json
 import pytest
 
 from raftkv.cli.exit_codes import UsageError
-from tests.cli.commands.secured import command
+from tests.cli.secured import command
 from tests.system.backup_commands import KEPT
 from tests.system.resp import Resp
 from tests.waiting import HANG_S

@@ -18,13 +18,13 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.secure.directory import INSTALLED, daemon_settings
-from raftkv.cli.secure.service import PROGRAM
+from raftkv.cli.tools.secure.directory import INSTALLED, daemon_settings
+from raftkv.cli.tools.secure.service import PROGRAM
 from raftkv.daemons.process.main import STOP_S_MAX
 from raftkv.node.children import KILL_AFTER_S
 from raftkv.protocol.transport.descriptors import WANTED
 from tests.cli.clusters import BIN, clean_environment, until_it_works
-from tests.cli.secure.handshakes import settings_in
+from tests.cli.tools.secure.handshakes import settings_in
 from tests.manual import ROOT, script_with
 from tests.waiting import HANG_S
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import IO, Literal
 
 from raftkv.cli.files.records import Unreadable
-from raftkv.cli.lines import CHUNK_BYTES
+from raftkv.cli.interpreter.lines import CHUNK_BYTES
 
 Compression = Literal["gzip", "zstd"]
 

@@ -9,7 +9,7 @@ from typing import IO
 
 from raftkv.cli.files.compression import Compression, check_is_text, decompressed
 from raftkv.cli.files.encodings import Decoder
-from raftkv.cli.lines import CHUNK_BYTES
+from raftkv.cli.interpreter.lines import CHUNK_BYTES
 
 MARK_BYTES = 4
 """The longest magic number or byte-order mark that has to be recognised."""

@@ -18,9 +18,9 @@ import re
 from collections.abc import Callable, Iterator
 
 from raftkv.cli.files.records import Record, Unreadable, excerpt
-from raftkv.cli.lines import LineBuffer, LineTooLong
+from raftkv.cli.interpreter.lines import LineBuffer, LineTooLong
+from raftkv.cli.interpreter.words import WordError, escape_exactly, show_word, unescape
 from raftkv.cli.output.forms import UNICODE_CONTROLS
-from raftkv.cli.words import WordError, escape_exactly, show_word, unescape
 
 TEXT_HEADER = b"# raftkv text 1"
 UNDECLARED = "undeclared"

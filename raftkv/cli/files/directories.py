@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from raftkv.cli.files.nested import NESTING_MAX
 from raftkv.cli.files.records import Record, Unreadable, Unwritable, check_keys, too_large
-from raftkv.cli.lines import CHUNK_BYTES
+from raftkv.cli.interpreter.lines import CHUNK_BYTES
 from raftkv.cli.output.forms import printable
 from raftkv.cli.output.results import count
 from raftkv.protocol.limits import VALUE_BYTES_MAX

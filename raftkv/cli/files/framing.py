@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
-from raftkv.cli.lines import LINE_BYTES_MAX
+from raftkv.cli.interpreter.lines import LINE_BYTES_MAX
 from raftkv.cli.output.forms import json_bytes
 
 _HEADER, _END = "raftkv_export", "raftkv_export_end"

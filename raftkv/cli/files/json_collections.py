@@ -18,9 +18,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.files.records import EXPIRES, Part, Record, Unreadable, excerpt
+from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.forms import json_bytes, json_score
 from raftkv.cli.output.results import count
-from raftkv.cli.words import show_word
 from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET, STREAM, TYPE_NAMES
 
 if TYPE_CHECKING:

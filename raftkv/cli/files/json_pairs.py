@@ -26,9 +26,9 @@ from msgspec.json import encode as encode_json
 from raftkv.cli.files.json_collections import Continuity, is_collection, part_in
 from raftkv.cli.files.records import EXPIRES, NO_VALUE, Incomplete, Part, Record, Unreadable
 from raftkv.cli.files.stores import STORES
-from raftkv.cli.lines import LINE_BYTES_MAX
+from raftkv.cli.interpreter.lines import LINE_BYTES_MAX
+from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.forms import json_bytes
-from raftkv.cli.words import show_word
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 

@@ -22,7 +22,7 @@ from raftkv.cli.files.encodings import RAW
 from raftkv.cli.files.framing import ExportRecords, Framing
 from raftkv.cli.files.recognition import FirstPart, Stated, form_named, is_recognisable, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
-from raftkv.cli.lines import LINE_BYTES_MAX, Input
+from raftkv.cli.interpreter.lines import LINE_BYTES_MAX, Input
 
 FIRST_PART_BYTES = 1 << 20
 """The first part is a multiple of this if its first record is longer."""

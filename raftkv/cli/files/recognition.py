@@ -26,7 +26,7 @@ from raftkv.cli.files.tables import (
     name_of,
     separator_of,
 )
-from raftkv.cli.words import show_word
+from raftkv.cli.interpreter.words import show_word
 
 FORMATS = ("tsv", "text", "jsonl", "json", "csv", "scan", *STORES, *DOCUMENTS)
 SAMPLED_OBJECTS = 100

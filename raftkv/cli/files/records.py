@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
+from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.forms import printable
-from raftkv.cli.words import show_word
 from raftkv.machines.collections.operations import STREAM
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX

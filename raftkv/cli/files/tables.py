@@ -16,9 +16,9 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from raftkv.cli.files.records import Record, Unreadable, excerpt
-from raftkv.cli.lines import LINE_BYTES_MAX, LineBuffer, LineTooLong
+from raftkv.cli.interpreter.lines import LINE_BYTES_MAX, LineBuffer, LineTooLong
+from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.results import count
-from raftkv.cli.words import show_word
 
 csv.field_size_limit(LINE_BYTES_MAX)
 

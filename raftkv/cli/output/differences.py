@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftkv.cli.interpreter.words import escape_bytes
 from raftkv.cli.output.forms import LINE_END, OK, Forms, json_bytes, printable
 from raftkv.cli.output.results import Done, count
-from raftkv.cli.words import escape_bytes
 
 if TYPE_CHECKING:
     from raftkv.client.values import Value

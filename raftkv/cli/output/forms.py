@@ -15,6 +15,7 @@ from unicodedata import category, east_asian_width
 from msgspec import Struct
 
 from raftkv.cli.exit_codes import one_line
+from raftkv.cli.interpreter.words import escape_bytes, escape_exactly, quote_word
 from raftkv.cli.output.results import (
     Configuration,
     Done,
@@ -30,7 +31,6 @@ from raftkv.cli.output.results import (
     WatchEvent,
     count,
 )
-from raftkv.cli.words import escape_bytes, escape_exactly, quote_word
 
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200

@@ -16,23 +16,23 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
-from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_count
-from raftkv.cli.commands.data.editing import EDIT, edit_value
-from raftkv.cli.credentials import context_session
 from raftkv.cli.exit_codes import LocalFailure, UsageError, one_line
-from raftkv.cli.help import help_text, overview
-from raftkv.cli.local.stopped import refuse_if_stopped
-from raftkv.cli.oneshot import error_message
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_count
+from raftkv.cli.interpreter.help import help_text, overview
+from raftkv.cli.interpreter.oneshot import error_message
+from raftkv.cli.interpreter.words import WordError, show_word
+from raftkv.cli.kv.editing import EDIT, edit_value
 from raftkv.cli.output.folding import folded
 from raftkv.cli.output.forms import TEXT, as_typed, width_of
 from raftkv.cli.output.printers import note, without_secrets
 from raftkv.cli.output.results import Nothing, Result, Text
+from raftkv.cli.settings.credentials import context_session
 from raftkv.cli.shell.state import ShellState
-from raftkv.cli.words import WordError, show_word
+from raftkv.cli.tools.local.stopped import refuse_if_stopped
 from raftkv.client.settings import OUTPUTS, parse_seconds
 
 if TYPE_CHECKING:
-    from raftkv.cli.session import Session
+    from raftkv.cli.interpreter.session import Session
 
 WATCH_S_DEFAULT = 2.0
 HISTORY_LINES_DEFAULT = 20

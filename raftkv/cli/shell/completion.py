@@ -15,11 +15,11 @@ from typing import NamedTuple
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
-from raftkv.cli.command_table import Argument, Command, CommandTable, Option
+from raftkv.cli.interpreter.command_table import Argument, Command, CommandTable, Option
+from raftkv.cli.interpreter.words import quote_word
 from raftkv.cli.output.forms import as_typed, ranges
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.typed_line import Role, TypedWord, begin_word, typed_commands
-from raftkv.cli.words import quote_word
 from raftkv.client.ranges.names import DELIMITERS
 from raftkv.protocol.users import BY_NAME
 

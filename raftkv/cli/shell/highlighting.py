@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from prompt_toolkit.lexers import Lexer
 from prompt_toolkit.styles import Style
 
-from raftkv.cli.command_table import CommandTable
+from raftkv.cli.interpreter.command_table import CommandTable
 from raftkv.cli.shell.typed_line import Role, TypedCommand, TypedWord, typed_commands
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from prompt_toolkit.document import Document
 from prompt_toolkit.filters import is_done
 from prompt_toolkit.layout.processors import ConditionalProcessor, Processor, Transformation, TransformationInput
 
-from raftkv.cli.command_table import PROGRAM_USAGE, CommandTable
+from raftkv.cli.interpreter.command_table import PROGRAM_USAGE, CommandTable
 from raftkv.cli.shell.typed_line import TypedWord, roles_of, typed_commands
 
 HINT_CHARS_MAX = 56

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from raftkv.cli.command_table import Call
+from raftkv.cli.interpreter.command_table import Call
 
 if TYPE_CHECKING:
     from raftkv.client.admin.members import Members

@@ -16,7 +16,7 @@ from prompt_toolkit.filters import Filter
 from prompt_toolkit.formatted_text import StyleAndTextTuples
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
-from raftkv.cli.session import Session
+from raftkv.cli.interpreter.session import Session
 
 
 def prompt_pieces(session: Session, cluster: str, operations: int, connected: bool) -> StyleAndTextTuples:

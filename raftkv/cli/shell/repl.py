@@ -31,20 +31,20 @@ from prompt_toolkit.input.typeahead import get_typeahead
 from prompt_toolkit.output import ColorDepth, Output, create_output
 from prompt_toolkit.utils import is_dumb_terminal
 
-from raftkv.cli.calls import run_call, with_values
-from raftkv.cli.command_table import Call, CommandTable, InTransaction
-from raftkv.cli.commands.admin.nodes.report import NodeReport
-from raftkv.cli.commands.admin.retain import RETAIN_HINT
-from raftkv.cli.commands.data.transaction import may_begin
-from raftkv.cli.commands.parsing import parse
-from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
+from raftkv.cli.ctl.nodes.report import NodeReport
+from raftkv.cli.ctl.retain import RETAIN_HINT
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
-from raftkv.cli.local.stopped import STOPPED, is_stopped, refuse_if_stopped
-from raftkv.cli.oneshot import LeaveShell, error_message, interrupted
+from raftkv.cli.interpreter.calls import run_call, with_values
+from raftkv.cli.interpreter.command_table import Call, CommandTable, InTransaction
+from raftkv.cli.interpreter.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
+from raftkv.cli.interpreter.oneshot import LeaveShell, error_message, interrupted
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.script import Script
+from raftkv.cli.interpreter.session import Session
+from raftkv.cli.interpreter.words import WordError, split_words
+from raftkv.cli.kv.transaction import may_begin
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
-from raftkv.cli.script import Script
-from raftkv.cli.session import Session
 from raftkv.cli.shell.backslash import CONNECT, is_own, with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
 from raftkv.cli.shell.highlighting import STYLE, LineLexer
@@ -57,7 +57,7 @@ from raftkv.cli.shell.state import ShellState
 from raftkv.cli.shell.tab import TabKey
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
-from raftkv.cli.words import WordError, split_words
+from raftkv.cli.tools.local.stopped import STOPPED, is_stopped, refuse_if_stopped
 from raftkv.client.settings import CONTEXT_VARIABLE
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from raftkv.cli.command_table import Call
+from raftkv.cli.interpreter.command_table import Call
 
 
 @dataclass(slots=True)

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from prompt_toolkit.document import Document
     from prompt_toolkit.key_binding import KeyPressEvent
 
-    from raftkv.cli.command_table import CommandTable
-    from raftkv.cli.session import Session
+    from raftkv.cli.interpreter.command_table import CommandTable
+    from raftkv.cli.interpreter.session import Session
 
 
 class TabKey:

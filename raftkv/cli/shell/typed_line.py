@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from raftkv.cli.command_table import Argument, Command, CommandTable, Option
-from raftkv.cli.commands.parsing import looks_like_option
-from raftkv.cli.words import split_words
+from raftkv.cli.interpreter.command_table import Argument, Command, CommandTable, Option
+from raftkv.cli.interpreter.parsing import looks_like_option
+from raftkv.cli.interpreter.words import split_words
 
 PIPE = "|"
 SCANNED_MAX = 64

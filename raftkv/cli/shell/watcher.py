@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.commands.admin.status.command import all_members
+from raftkv.cli.ctl.status.command import all_members
 from raftkv.cli.output.results import count
 from raftkv.client.admin.members import members_of
 from raftkv.client.admin.status import Answers, Poller, leader_address

@@ -3,7 +3,7 @@
 import re
 import socket
 
-from tests.cli.commands.data.lock_processes import environment, start  # noqa: F401
+from tests.cli.kv.lock_processes import environment, start  # noqa: F401
 from tests.waiting import HANG_S
 
 # ruff: noqa: F811

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Conflict
-from tests.cli.commands.secured import WITH_KEY, Simulated, command
+from tests.cli.secured import WITH_KEY, Simulated, command
 
 pytestmark = pytest.mark.long
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cli.commands.sharded import sharded
+from tests.cli.sharded import sharded
 
 
 @pytest.mark.long

@@ -8,10 +8,10 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.cli.commands.admin import slow
+from raftkv.cli.ctl import slow
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
-from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated
+from tests.cli.secured import CONTROLLERS, WITH_KEY, Simulated
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.cli.files.compression import check_is_text, compression_of, decompressed
 from raftkv.cli.files.records import Unreadable
-from raftkv.cli.lines import CHUNK_BYTES
+from raftkv.cli.interpreter.lines import CHUNK_BYTES
 from tests.cli.files.compressors import COMPRESS, zstd
 
 

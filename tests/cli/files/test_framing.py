@@ -15,9 +15,9 @@ from raftkv.cli.files import pair_file
 from raftkv.cli.files.framing import Framing, encode_export_end, encode_export_header
 from raftkv.cli.files.recognition import Stated
 from raftkv.cli.files.records import Record, Unreadable
-from tests.cli.commands.data.transfer_rig import run, stored
 from tests.cli.fakes import Shell
 from tests.cli.files.reading import read_into
+from tests.cli.kv.transfer_rig import run, stored
 
 
 def framed(*records: dict[str, object]) -> bytes:
@@ -47,7 +47,7 @@ async def from_pipe(records: list[Record], data: bytes, stated: Stated, from_lin
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a small file behave like one of many megabytes."""
     monkeypatch.setattr(pair_file, "FIRST_PART_BYTES", 32)
-    monkeypatch.setattr("raftkv.cli.lines.CHUNK_BYTES", 32)
+    monkeypatch.setattr("raftkv.cli.interpreter.lines.CHUNK_BYTES", 32)
     monkeypatch.setattr("raftkv.cli.files.content.CHUNK_BYTES", 32)
 
 

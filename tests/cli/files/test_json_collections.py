@@ -9,8 +9,8 @@ import pytest
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.files.json_pairs import JsonRecords, Shape
 from raftkv.cli.files.records import Unreadable
-from tests.cli.commands.data.transfer_rig import run
 from tests.cli.fakes import Shell
+from tests.cli.kv.transfer_rig import run
 
 
 def line(elements, kind="list", key="k", **more):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.files.json_pairs import JsonRecords, Shape, encode_jsonl
 from raftkv.cli.files.records import Unreadable
-from raftkv.cli.lines import LINE_BYTES_MAX
+from raftkv.cli.interpreter.lines import LINE_BYTES_MAX
 from tests.cli.files.reading import read_json
 from tests.cli.strategies import ANY
 

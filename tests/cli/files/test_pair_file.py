@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.data.exporting import ENCODERS
 from raftkv.cli.files.dialects import TEXT_HEADER
 from raftkv.cli.files.recognition import Stated
 from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.kv.exporting import ENCODERS
 from raftkv.cli.output.forms import PAIRS
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from tests.cli.files.reading import read_into

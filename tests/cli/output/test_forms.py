@@ -19,13 +19,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.oneshot import run_one
-from raftkv.cli.words import split_words
+from raftkv.cli.interpreter.oneshot import run_one
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.words import split_words
 from raftkv.client.settings import OUTPUTS
 from raftkv.protocol.levels import PRESENT
-from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
+from tests.cli.ctl.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.golden import agrees
 from tests.cli.scripts import run as run_script

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.parsing import parse
 from raftkv.cli.files.recognition import FORMATS
-from raftkv.cli.programs import command_table
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.words import split_words
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.known import KEY_BYTES_MAX, KEYS_MAX, Known
-from raftkv.cli.words import split_words
 from raftkv.client.admin.members import Member, Members
 from raftkv.machines.shard_map import ShardMap
 

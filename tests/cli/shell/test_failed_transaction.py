@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.command_table import InTransaction
+from raftkv.cli.interpreter.command_table import InTransaction
 from raftkv.protocol.errors import Timeout
 from tests.cli.shell.repl_rig import CTRL_C, ENTER, PASTE_BEGIN, PASTE_END, PROMPT, Rig, play
 

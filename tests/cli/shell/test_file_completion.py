@@ -14,14 +14,14 @@ from msgspec.structs import replace
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from raftkv.cli.calls import with_values
-from raftkv.cli.command_table import Call, Option
-from raftkv.cli.commands.parsing import parse
-from raftkv.cli.programs import command_table
+from raftkv.cli.interpreter.calls import with_values
+from raftkv.cli.interpreter.command_table import Call, Option
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.words import split_words
 from raftkv.cli.shell.completion import FILES_SEEN_MAX, LineCompleter, candidates
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.typed_line import typed_commands
-from raftkv.cli.words import split_words
 
 KV = command_table("raftkv-kv")
 OPTIONS = (Option(("--path",), "", str, "PATH"), Option(("--other",), "", str, "CONTEXT"))

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from raftkv.cli.programs import command_table
+from raftkv.cli.interpreter.programs import command_table
 from raftkv.cli.shell.completion import CANDIDATES_MAX, candidates
 from raftkv.cli.shell.known import Known
 from raftkv.machines.shard_map import ShardMap

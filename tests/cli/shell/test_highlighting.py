@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from prompt_toolkit.document import Document
 
-from raftkv.cli.programs import command_table
+from raftkv.cli.interpreter.programs import command_table
 from raftkv.cli.shell.highlighting import LineLexer, styled
 from tests.cli.strategies import LINES
 

@@ -7,8 +7,8 @@ from prompt_toolkit.buffer import Buffer
 from prompt_toolkit.document import Document
 from prompt_toolkit.history import InMemoryHistory
 
-from raftkv.cli.command_table import CommandTable
-from raftkv.cli.programs import command_table
+from raftkv.cli.interpreter.command_table import CommandTable
+from raftkv.cli.interpreter.programs import command_table
 from raftkv.cli.shell.hints import HINT_CHARS_MAX, SuggestEarlierLines, hint
 
 KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")

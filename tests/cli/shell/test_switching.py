@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli import credentials
+from raftkv.cli.settings import credentials
 from raftkv.protocol.errors import NotAuthenticated
 from tests.cli.fakes import Fakes
 from tests.cli.screen import Screen

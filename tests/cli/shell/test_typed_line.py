@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli.commands.parsing import parse
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.programs import command_table
+from raftkv.cli.interpreter.parsing import parse
+from raftkv.cli.interpreter.programs import command_table
+from raftkv.cli.interpreter.words import UnfinishedQuote, WordError, split_words
 from raftkv.cli.shell.typed_line import TypedCommand, begin_word, typed_commands
-from raftkv.cli.words import UnfinishedQuote, WordError, split_words
 from tests.cli.strategies import LINES
 
 KV = command_table("raftkv-kv")

@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from raftkv.cli.commands.data.exporting import expiry_in_files
+from raftkv.cli.kv.exporting import expiry_in_files
 from raftkv.client.txn.attempts import OPTIMISTIC_MAX
 from raftkv.daemons.shardkv import pins
 from raftkv.daemons.shardkv.transactions.requests import Transactions

@@ -112,7 +112,7 @@ def test_servingz_fails_only_for_reasons_of_the_node_itself(tmp_path: Path) -> N
 
 
 def test_node_with_metrics_does_not_import_the_storage_engine() -> None:
-    code = "import sys, raftkv.cli.node, raftkv.node.metrics; print('rocksdict' in sys.modules)"
+    code = "import sys, raftkv.cli.tools.node, raftkv.node.metrics; print('rocksdict' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code]) == b"False\n"
 
 

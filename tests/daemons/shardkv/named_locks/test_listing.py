@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.cli.commands.data.locks_listing import LockList, json_object, lines, survey
+from raftkv.cli.kv.locks_listing import LockList, json_object, lines, survey
 from raftkv.cli.output.forms import Forms, width_of
 from raftkv.client.recipes import holders
 from raftkv.daemons.shardkv.named_locks import holders as lock_holders
