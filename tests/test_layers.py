@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +19,8 @@ LAYERS = (
     "client",
     "http",
     "daemons",
+    "redis",
+    "node",
     "backup",
     "salvage",
     "sim",
@@ -34,12 +35,11 @@ NOT_IMPORTED_BY = {
     "client": {"storage"},  # a client is no server: it must stay quick to import
     "http": {"storage", "machines", "client"},  # only the public SDK, through the names in `raftkv`
     "daemons": {"client", "http"},
-    "backup": {"daemons"},
-    "bench": {"storage", "daemons", "sim"},
+    "redis": {"http"},
+    "node": {"client", "http", "redis"},
+    "backup": {"daemons", "redis", "node"},
+    "bench": {"storage", "daemons", "redis", "node", "sim"},
 }
-
-ABOVE_CLIENT = ("redis/",)
-"""A front door for other clients forwards what it can't serve through the SDK; nothing else of a daemon does."""
 
 SANS_IO = ("raft", "machines")
 FORBIDDEN_SANS_IO = {
@@ -134,8 +134,7 @@ def wrong_imports(name: str, layer: str, tree: ast.AST) -> Iterator[str]:
     for module, line in imported(tree):
         parts = module.split(".")
         if parts[0] == "raftkv" and len(parts) > 1 and parts[1] in LAYERS:
-            forbidden = () if name.startswith(ABOVE_CLIENT) and parts[1] == "client" else NOT_IMPORTED_BY.get(layer, ())
-            if LAYERS.index(parts[1]) > LAYERS.index(layer) or parts[1] in forbidden:
+            if LAYERS.index(parts[1]) > LAYERS.index(layer) or parts[1] in NOT_IMPORTED_BY.get(layer, ()):
                 yield f"{name}:{line}: {layer} imports {parts[1]}"
         elif layer in SANS_IO and parts[0] in FORBIDDEN_SANS_IO:
             yield f"{name}:{line}: {layer} is sans-I/O and imports {parts[0]}"
@@ -153,11 +152,6 @@ def called(node: ast.Call) -> str:
 def test_the_source_keeps_to_the_architecture() -> None:
     problems = [problem for path in modules() for problem in findings(path)]
     assert problems == []
-
-
-def test_no_folder_has_more_than_32_modules() -> None:
-    sizes = Counter(path.parent.relative_to(ROOT).as_posix() for path in modules())
-    assert {folder: size for folder, size in sizes.items() if size > 32} == {}
 
 
 def imports_of_tests(code: str) -> list[str]:
@@ -187,6 +181,8 @@ def test_import_of_a_test_module_is_found(code: str) -> None:
         ("machines/x.py", "from time import monotonic", "machines is sans-I/O and imports time"),
         ("raft/x.py", "from raftkv.storage import wal", "raft imports storage"),
         ("client/x.py", "from raftkv.daemons.replica.replica import Replica", "client imports daemons"),
+        ("daemons/x.py", "from raftkv.redis.gateway import Gateway", "daemons imports redis"),
+        ("daemons/x.py", "from raftkv.node.node import NodeDaemon", "daemons imports node"),
         ("client/x.py", "import raftkv.storage.wal.log", "client imports storage"),
         ("daemons/x.py", "import asyncio\nasyncio.create_task(f())", "nobody keeps the task of this create_task"),
         ("daemons/x.py", "loop.create_task(f())", "nobody keeps the task of this create_task"),

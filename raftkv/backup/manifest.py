@@ -111,12 +111,28 @@ class Manifest(NamedTuple):
         return sum(part.size_bytes for group in self.groups for part in group.parts)
 
     def encode(self) -> bytes:
-        backup = {**self._asdict(), "groups": [group._asdict() for group in self.groups]}
-        for name in ("salvage", "clock_ms", "lags_ms", "required_tls"):
-            if not backup[name]:
-                del backup[name]
-        if self.salvage is not None:
-            backup["salvage"] = self.salvage._asdict()
+        """Return the file's content. The keys are a stored format, so they don't follow the names of the fields."""
+        backup = {
+            "cluster_id": self.cluster_id,
+            "level": self.level,
+            "halt": self.halt,
+            "map_time_ms": self.map_time_ms,
+            "made_ms": self.made_ms,
+            "places": self.places,
+            "groups": [
+                {"role": each.role, "gid": each.gid, "replica": each.replica, "store": each.store, "parts": each.parts}
+                for each in self.groups
+            ],
+            "number": self.number,
+        }
+        salvage = self.salvage
+        optional = {
+            "salvage": salvage and {"stale": salvage.stale, "missing": salvage.missing, "omitted": salvage.omitted},
+            "clock_ms": self.clock_ms,
+            "lags_ms": self.lags_ms,
+            "required_tls": self.required_tls,
+        }
+        backup |= {name: value for name, value in optional.items() if value}
         number = FORMAT if self.salvage is None else SALVAGE_FORMAT
         document = {"format": number, "release": __version__, "sha256": checksum_of(backup), "backup": backup}
         return json.dumps(document).encode() + b"\n"
@@ -162,7 +178,9 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
                 for each in backup["groups"]
             ),
             int(backup["number"]),
-            None if salvage is None else Salvaged(*(tuple(map(int, salvage[name])) for name in Salvaged._fields)),
+            None
+            if salvage is None
+            else Salvaged(*(tuple(map(int, salvage[key])) for key in ("stale", "missing", "omitted"))),
             int(backup.get("clock_ms", 0)),
             tuple(map(int, backup.get("lags_ms", ()))),
             bool(backup.get("required_tls")),

@@ -13,7 +13,13 @@ ENTRY_POINT = "from raftkv.cli.main import raftkv_kv\nraftkv_kv()\n"
 ALLOWED = {
     *("__future__", "_signal", "_socket", "_thread", "binascii", "time"),
     *("raftkv", "raftkv.cli", "raftkv.cli.interrupts", "raftkv.cli.main", "raftkv.cli.quick"),
-    *("raftkv.client", "raftkv.client.rpc.direct", "raftkv.client.settings", "raftkv.machines", "raftkv.machines.slots"),
+    *(
+        "raftkv.client",
+        "raftkv.client.rpc.direct",
+        "raftkv.client.settings",
+        "raftkv.machines",
+        "raftkv.machines.slots",
+    ),
     *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
     *(f"raftkv.protocol.runtime.{name}" for name in ("signal_errors", "native_thread", "unpatched")),
     *("raftkv.protocol.runtime", "select", "_queue", "raftkv.client.rpc.hedging"),

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftkv.cli.exit_codes import UsageError
 
-ROOT = _packaged if (_packaged := Path(__file__).with_name("files")).is_dir() else Path(__file__).parents[3]
+ROOT = _packaged if (_packaged := Path(__file__).with_name("files")).is_dir() else Path(__file__).parents[4]
 """A wheel has copies of the files, at their paths in the repository. An editable installation reads the checkout."""
 CONTENTS = "docs/README.md"
 FILES = ("deploy/systemd/*", "compose/alerts.yml", "examples/*.*", "docs/decisions/0*.md")

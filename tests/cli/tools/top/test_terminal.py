@@ -64,7 +64,7 @@ def shape(screen: Screen) -> str:
 def wait_for_shape(screen: Screen, name: str) -> None:
     """Wait for the recorded screen. Frames before it may be half drawn, or show an election."""
     if not os.environ.get("RAFTKV_REWRITE"):
-        recorded = (Path(__file__).parents[1] / "testdata" / name).read_text(encoding="utf-8")
+        recorded = (Path(__file__).parents[2] / "testdata" / name).read_text(encoding="utf-8")
         screen.wait_for(lambda _: shape(screen) == recorded)
     agrees(name, shape(screen))
 

@@ -82,7 +82,9 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
             frame: Any = sys._getframe(2)
             while frame.f_globals["__name__"] == Keyspace.__module__ and frame.f_code.co_name.startswith("_"):
                 frame = frame.f_back
-            writers.add(f"{frame.f_globals['__name__'].removeprefix('raftkv.machines.shardkv.')}.{frame.f_code.co_name}")
+            writers.add(
+                f"{frame.f_globals['__name__'].removeprefix('raftkv.machines.shardkv.')}.{frame.f_code.co_name}"
+            )
 
     class Recording(Overlay):
         def put(self, key: bytes, value: bytes) -> None:
