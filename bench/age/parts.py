@@ -183,7 +183,7 @@ def clients(folder: Path, clock_rate: int = CLOCK_RATE) -> Iterator[Aged]:
         async def age(count: int) -> None:
             async with BackupClient(subject.controllers, timeout_s=TIMEOUT_S) as admin:
                 for done in range(0, count, CLIENTS_PER_TIMESTAMP):
-                    now_ms = (await admin.standing()).map_time_ms
+                    now_ms = (await admin.standing()).cluster_time_ms
                     batch = itertools.islice(numbers, min(CLIENTS_PER_TIMESTAMP, count - done))
                     await gather_ordered([one(number, now_ms) for number in batch], CLIENTS_AT_ONCE)
 

@@ -76,7 +76,7 @@ def dated_after(manifest: Manifest, earlier: Iterable[Manifest]) -> Manifest:
     previous = max(earlier, key=lambda each: each.made_ms, default=manifest)
     if previous.made_ms <= manifest.made_ms:
         return manifest
-    passed_ms = manifest.map_time_ms - previous.map_time_ms
+    passed_ms = manifest.cluster_time_ms - previous.cluster_time_ms
     made_ms = previous.made_ms + (passed_ms if 0 < passed_ms < GAP_MS else 0)  # a restore makes cluster time jump
     return manifest._replace(made_ms=made_ms, clock_ms=manifest.made_ms)
 
@@ -88,7 +88,7 @@ def floor_of(manifest: Manifest, now_ms: int) -> int:
     Neither can be asked. But their map time is no faster than the time of day, so the backup's age leads above both.
     The second GAP_MS is for a clock by which the backup has yet to be made.
     """
-    return manifest.map_time_ms + GAP_MS + max(0, GAP_MS + now_ms - manifest.taken_ms)
+    return manifest.cluster_time_ms + GAP_MS + max(0, GAP_MS + now_ms - manifest.taken_ms)
 
 
 class Ttls:

@@ -161,7 +161,13 @@ class _Attempt:
         clock = await read_clock(self._client, (at for view in views.values() for at in view.answers))
         files = tuple(copy.files for copy in copies)
         manifest = Manifest(
-            cluster_id, standing.level.number, self._number, standing.map_time_ms, clock.at_ms(made_s), places, files
+            cluster_id,
+            standing.level.number,
+            self._number,
+            standing.cluster_time_ms,
+            clock.at_ms(made_s),
+            places,
+            files,
         )
         exposed = [each["exposure"] for each in answers if "exposure" in each and each["exposure"]["listeners"]]
         if exposed and standing.auth.mode != Mode.ON and not any(each["open"] for each in exposed):

@@ -71,7 +71,7 @@ class Manifest(NamedTuple):
     cluster_id: str
     level: int
     halt: int
-    map_time_ms: int
+    cluster_time_ms: int
     made_ms: int
     places: tuple[int, ...]
     groups: tuple[GroupFiles, ...]
@@ -116,7 +116,7 @@ class Manifest(NamedTuple):
             "cluster_id": self.cluster_id,
             "level": self.level,
             "halt": self.halt,
-            "map_time_ms": self.map_time_ms,
+            "map_time_ms": self.cluster_time_ms,
             "made_ms": self.made_ms,
             "places": self.places,
             "groups": [
@@ -198,7 +198,7 @@ def _is_consistent(manifest: Manifest) -> bool:
         and max(abs(manifest.made_ms), abs(manifest.clock_ms)) <= _MADE_MS_MAX
         and len(manifest.lags_ms) in (0, len(groups))
         and all(0 <= lag_ms <= _MADE_MS_MAX for lag_ms in manifest.lags_ms)
-        and all(0 <= number <= NUMBER_MAX for number in (manifest.level, manifest.map_time_ms, manifest.number))
+        and all(0 <= number <= NUMBER_MAX for number in (manifest.level, manifest.cluster_time_ms, manifest.number))
         and len(groups) == len(manifest.groups)
         and all(group.role in ROLES and group.store for group in manifest.groups)  # both become parts of paths
         and 0 < len(manifest.places) <= SHARDS_MAX

@@ -139,8 +139,11 @@ class Rebuilder:
     async def _new_token(self) -> bytes:
         """Return a marker's value. Its random part tells this restore from a concurrent one."""
         cluster = self._kv._cluster
-        await cluster.router.renew_map_time(cluster.call("cluster time"))
-        return b"%020d-%016x" % (revision_after(cluster.router.map_time_ms + _AHEAD_MS), cluster.rng.getrandbits(64))
+        await cluster.router.renew_cluster_time(cluster.call("cluster time"))
+        return b"%020d-%016x" % (
+            revision_after(cluster.router.cluster_time_ms + _AHEAD_MS),
+            cluster.rng.getrandbits(64),
+        )
 
     async def _commit(self, step: _Step, marker: bytes, token: bytes) -> bool:
         """Run the step's transaction, or return False if the key is to stay.

@@ -92,9 +92,9 @@ class BackupClient(Controllers):
 
         return await gather_ordered(map(one, addresses), len(addresses))
 
-    async def backed_up(self, map_time_ms: int) -> None:
+    async def backed_up(self, cluster_time_ms: int) -> None:
         """Tell the controllers that the backup of this map time is complete."""
-        await self._change("backup completion record", RecordBackup(*NO_SESSION, map_time_ms))
+        await self._change("backup completion record", RecordBackup(*NO_SESSION, cluster_time_ms))
 
     async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
         return await self._change("start of the restore", RestoreBegin(*NO_SESSION, backup_id, floor_ms))

@@ -178,7 +178,7 @@ class Collections:
         replies = await self._kv._write("write", Operate(*NO_SESSION, key, encoded_within_limit(operations)), bytes)
         return decode_replies(replies, len(operations))
 
-    def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> Operate | None:
+    def begin(self, shard: int, key: bytes, encoded: bytes, cluster_time_ms: int) -> Operate | None:
         """Return an `Operate` for a caller that submits it to a log itself; None if the session is full.
 
         `end` must follow, after a `retry` if the outcome is unknown.
@@ -188,7 +188,7 @@ class Collections:
         seq = session.try_begin()
         if seq is None:
             return None
-        return Operate(shard, sessions.client_id, seq, session.first_unacked, map_time_ms, key, encoded)
+        return Operate(shard, sessions.client_id, seq, session.first_unacked, cluster_time_ms, key, encoded)
 
     async def retry(self, command: Operate) -> bytes:
         """Resend a command of `begin` that may have been applied, and return its packed replies."""

@@ -137,7 +137,7 @@ class RaftKV:
         This doesn't contact the groups. To check the group of a key, `get` the key.
         """
         with self._cluster.span("ping"):
-            await self._cluster.router.renew_map_time(self._cluster.call("ping"))
+            await self._cluster.router.renew_cluster_time(self._cluster.call("ping"))
         return True
 
     # ---- one key

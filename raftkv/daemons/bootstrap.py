@@ -194,7 +194,7 @@ async def may_found(
         body = await calls.ask(CONTROLLERS_GID, controllers, LATEST_CONFIG)
         reply = decode_config_reply(body)
         command = BootstrapGroup(*NO_SESSION, options.role, options.gid, sorted(stores))
-        await control(calls, controllers, command, reply.map_time_ms, rng)
+        await control(calls, controllers, command, reply.cluster_time_ms, rng)
     except GroupExists:
         return False
     finally:

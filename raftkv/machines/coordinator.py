@@ -29,8 +29,8 @@ from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddress
 from raftkv.machines.leveled import Leveled, on
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
+    CLUSTER_TIME_KEY,
     FORMAT_OFFSET,
-    MAP_TIME_KEY,
     OPEN_PREFIX,
     OUTCOME_CURSOR_KEY,
     RECORD_PREFIX,
@@ -109,8 +109,8 @@ class CoordinatorMachine(Leveled):
         self.open: dict[bytes, Record] = {}
         self.addresses.load(engine)
         self.users.load(engine)
-        row = None if engine is None else engine.get(MAP_TIME_KEY)
-        self.map_time_ms = 0 if row is None else unpack_u64(row)
+        row = None if engine is None else engine.get(CLUSTER_TIME_KEY)
+        self.cluster_time_ms = 0 if row is None else unpack_u64(row)
         self.sweep_pending = engine is not None and engine.get(OUTCOME_CURSOR_KEY) is not None
         if engine is None:
             return
@@ -140,7 +140,7 @@ class CoordinatorMachine(Leveled):
 
     def is_expired(self, txid: bytes) -> bool:
         """Whether a transaction is so old that its record may have been dropped, leaving its outcome unknown."""
-        return txid_ms(txid) < self.map_time_ms - OUTCOME_LIFETIME_MS
+        return txid_ms(txid) < self.cluster_time_ms - OUTCOME_LIFETIME_MS
 
     # ---- applying
 
@@ -196,7 +196,7 @@ class CoordinatorMachine(Leveled):
             if self.is_expired(txid) and shards:
                 return [EXPIRED, "the transaction is too old"]
             state = TxnState.FENCED if shards else TxnState.ABORTED
-            ended_ms = 0 if shards else max(1, self.map_time_ms)
+            ended_ms = 0 if shards else max(1, self.cluster_time_ms)
             known = self._keep(view, txid, Record(state, b"", tuple(shards), ended_ms))
         return [OK, known.state]
 
@@ -215,7 +215,7 @@ class CoordinatorMachine(Leveled):
         for txid in end.txids:
             known = self.open.get(txid)
             if known is not None and known.state in (TxnState.COMMITTED, TxnState.ABORTED):
-                self._keep(view, txid, known._replace(ended_ms=max(1, self.map_time_ms)))
+                self._keep(view, txid, known._replace(ended_ms=max(1, self.cluster_time_ms)))
         return [OK]
 
     def _take_over(self, view: Overlay, _: TakeOver) -> Result:
@@ -226,12 +226,12 @@ class CoordinatorMachine(Leveled):
         return [OK]
 
     def _advance_cluster_time(self, view: Overlay, command: AdvanceClusterTime) -> Result:
-        if command.map_time_ms > self.map_time_ms:
-            self.map_time_ms = command.map_time_ms
-            view.put(MAP_TIME_KEY, pack_u64(self.map_time_ms))
-        horizon_ms = self.map_time_ms - OUTCOME_LIFETIME_MS
+        if command.cluster_time_ms > self.cluster_time_ms:
+            self.cluster_time_ms = command.cluster_time_ms
+            view.put(CLUSTER_TIME_KEY, pack_u64(self.cluster_time_ms))
+        horizon_ms = self.cluster_time_ms - OUTCOME_LIFETIME_MS
         self.sweep_pending = sweep(view, [RECORD_PREFIX], horizon_ms, self.level, self._is_garbage)
-        return [OK, self.map_time_ms]
+        return [OK, self.cluster_time_ms]
 
     def _keep(self, view: Overlay, txid: bytes, record: Record) -> Record:
         view.put(RECORD_PREFIX + txid, _pack(record))
@@ -246,7 +246,7 @@ class CoordinatorMachine(Leveled):
     def _is_garbage(self, txid: bytes, row: bytes) -> bool:
         """Whether a record's transaction began and ended more than `OUTCOME_LIFETIME_MS` of cluster time ago."""
         ended_ms = _unpack(row).ended_ms
-        return ended_ms > 0 and max(ended_ms, txid_ms(txid)) < self.map_time_ms - OUTCOME_LIFETIME_MS
+        return ended_ms > 0 and max(ended_ms, txid_ms(txid)) < self.cluster_time_ms - OUTCOME_LIFETIME_MS
 
 
 def _pack(record: Record) -> bytes:

@@ -47,7 +47,7 @@ FORMATS: Final = (
     Since("machines.rows.HISTORY_KEY", b"gh"),
     Since("machines.rows.CONFIG_NUM_KEY", b"gn"),
     Since("machines.rows.SWEEP_CURSOR_KEY", b"gs"),
-    Since("machines.rows.MAP_TIME_KEY", b"gt"),
+    Since("machines.rows.CLUSTER_TIME_KEY", b"gt"),
     Since("machines.rows.FLOOR_KEY", b"gf"),
     Since("machines.rows.CLUSTER_KEY", b"gi"),
     Since("machines.rows.RECORD_PREFIX", b"t"),

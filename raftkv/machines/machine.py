@@ -82,7 +82,7 @@ class SessionedMachine(Leveled):
         """The handlers of the commands that belong to no client's session."""
         self._session_lifetime_ms = session_lifetime_ms
         self._sessions = SessionTable(cache_weight)
-        self._map_time_ms = 0
+        self._cluster_time_ms = 0
         self._horizon_ms = 0
 
     @property
@@ -99,9 +99,9 @@ class SessionedMachine(Leveled):
         return self._sessions.cached_rows
 
     @property
-    def map_time_ms(self) -> int:
+    def cluster_time_ms(self) -> int:
         """Cluster time in ms, by which sessions expire: a lower bound of the controllers' group time."""
-        return self._map_time_ms
+        return self._cluster_time_ms
 
     @property
     def shard_count(self) -> int:
@@ -140,9 +140,9 @@ class SessionedMachine(Leveled):
             raise errors.BadRequest("this command may not be sent in this request")
         return cast(C, command)
 
-    def _set_map_time(self, map_time_ms: int) -> None:
-        self._map_time_ms = map_time_ms
-        self._horizon_ms = map_time_ms - self._session_lifetime_ms
+    def _set_cluster_time(self, cluster_time_ms: int) -> None:
+        self._cluster_time_ms = cluster_time_ms
+        self._horizon_ms = cluster_time_ms - self._session_lifetime_ms
 
     def _run(self, view: Overlay, command: Command) -> Result:
         refusal = self._refuse_logged(command, self.shard_count)

@@ -12,13 +12,13 @@ REVISIONS_PER_MS: Final = 1_024
 """An upper bound of a shard's average number of writes per millisecond of cluster time."""
 
 
-def revision_after(map_time_ms: int) -> int:
+def revision_after(cluster_time_ms: int) -> int:
     """Return the revision at which a shard resumes after a loss at this cluster time.
 
     It exceeds all of the shard's earlier revisions, so a version that a client still holds is never reused for another
     value.
     """
-    return map_time_ms * REVISIONS_PER_MS
+    return cluster_time_ms * REVISIONS_PER_MS
 
 
 def is_as_read(version: int, found: int) -> bool:

@@ -6,8 +6,8 @@ from raftkv.machines.rows import from_bytes
 from raftkv.protocol.limits import ID_BYTES, NUMBER_MAX
 
 
-def make_txid(map_time_ms: int, entropy: bytes) -> bytes:
-    return map_time_ms.to_bytes(8) + entropy
+def make_txid(cluster_time_ms: int, entropy: bytes) -> bytes:
+    return cluster_time_ms.to_bytes(8) + entropy
 
 
 def txid_ms(txid: bytes) -> int:

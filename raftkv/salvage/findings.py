@@ -59,7 +59,7 @@ class Findings:
             cluster_id=selection.cluster_id.hex(),
             level=max(survivor.level for survivor in self.survivors),
             halt=0,
-            map_time_ms=_latest_ms(latest),
+            cluster_time_ms=_latest_ms(latest),
             made_ms=made_ms,
             places=places,
             groups=tuple(_files_of(survivor) for survivor in self._included),
@@ -163,10 +163,10 @@ def _latest_ms(survivor: Survivor) -> int:
     """
     machine = survivor.machine
     if isinstance(machine, KvMachine):
-        return max([survivor.map_time_ms, *(shard.min_timestamp_ms for shard in machine.shards.here.values())])
+        return max([survivor.cluster_time_ms, *(shard.min_timestamp_ms for shard in machine.shards.here.values())])
     if isinstance(machine, ShardMapMachine) and machine.restore.is_on:
-        return max(survivor.map_time_ms, machine.restore.floor_ms)
-    return survivor.map_time_ms
+        return max(survivor.cluster_time_ms, machine.restore.floor_ms)
+    return survivor.cluster_time_ms
 
 
 def _files_of(survivor: Survivor) -> GroupFiles:

@@ -139,7 +139,7 @@ def _was_taken_back(held: _Held, source: _Held) -> bool:
         source.shard.incarnation < held.shard.incarnation
         and source.machine.shards.owner(held.shard.number).since > held.shard.incarnation.config_num
         and source.shard.revision > held.shard.revision
-        and source.shard.revision >= revision_after(max(1, held.survivor.map_time_ms))
+        and source.shard.revision >= revision_after(max(1, held.survivor.cluster_time_ms))
     )
 
 

@@ -22,7 +22,7 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.maintenance import ApplyConfigWithLoss
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, config_key, prefix_end, unpack_u64
+from raftkv.machines.rows import CLUSTER_TIME_KEY, CONFIG_NUM_KEY, RECORD_PREFIX, config_key, prefix_end, unpack_u64
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.replies.losses import NOTHING_LOST, Losses
@@ -87,7 +87,7 @@ class Survivor:
         self.applied = read_applied(path, self.engine)
         self.level = read_level(path, self.engine).number
         self.config_num = _number(self.engine, CONFIG_NUM_KEY)
-        self.map_time_ms = _number(self.engine, MAP_TIME_KEY)
+        self.cluster_time_ms = _number(self.engine, CLUSTER_TIME_KEY)
         self.machine.load(self.engine)
         self.machine.set_level(self.level)
 
@@ -193,7 +193,7 @@ class Selection:
             position = position_of(store)
             if not position[1]:
                 raise Unusable("; ".join(copy.damage) or "it has no data")
-            committed = _number(store.engine, MAP_TIME_KEY), _number(store.engine, CONFIG_NUM_KEY)
+            committed = _number(store.engine, CLUSTER_TIME_KEY), _number(store.engine, CONFIG_NUM_KEY)
             for command in _commands(store.entries) if identity.role == "shardkv" else ():
                 if isinstance(command, ApplyConfigWithLoss):
                     config_num = ShardMap.decode(command.encoded_map).num
@@ -285,12 +285,12 @@ class Selection:
             lost_in = max(self._lost.get(gid, 0), self.losses.groups.get(gid, 0))
             if lost_in and survivor.config_num <= lost_in:
                 raise Unusable(self._describe_loss(survivor, lost_in))
-        elif survivor.role == "coordinator" and survivor.map_time_ms < self.losses.coordinators.get(gid, 0):
+        elif survivor.role == "coordinator" and survivor.cluster_time_ms < self.losses.coordinators.get(gid, 0):
             raise Unusable(f"coordinator group {gid} was declared lost")
         # Within one bootstrap, the more up-to-date log has all entries that the other has committed.
         is_exact = survivor.is_replayed and not survivor.candidate.copy.holes.within(*metadata.METADATA)
         for other in candidates[candidates.index(survivor.candidate) + 1 :] if is_exact else ():
-            if other.committed_ms > survivor.map_time_ms or other.committed_config > survivor.config_num:
+            if other.committed_ms > survivor.cluster_time_ms or other.committed_config > survivor.config_num:
                 raise Unusable(f"it is from before its group was bootstrapped again, in {other.source.path}")
 
     def _describe_loss(self, lost: Survivor, num: int) -> str:

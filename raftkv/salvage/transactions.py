@@ -104,7 +104,7 @@ class Audit:
         self._omitted = set(manifest.salvage.omitted)
         self._behind = {*manifest.salvage.stale, *manifest.salvage.missing}
         floors = [shard.min_timestamp_ms for shard, _ in contents.shards.values()]
-        self._oldest = make_txid(max(0, manifest.map_time_ms - OUTCOME_LIFETIME_MS, *floors), b"")
+        self._oldest = make_txid(max(0, manifest.cluster_time_ms - OUTCOME_LIFETIME_MS, *floors), b"")
         """Shards may have discarded the outcomes of earlier txids, so that their absence proves nothing."""
 
     def transactions(self) -> Iterator[Transaction | None]:

@@ -159,17 +159,17 @@ def test_a_retry_after_its_reply_was_acknowledged_is_refused(seed: int) -> None:
 
 def age(rig: Rig, seconds: float) -> None:
     """Let that time pass on all clocks, and the servers hear of it."""
-    before_ms = map_time_ms(rig.servers[0])
+    before_ms = cluster_time_ms(rig.servers[0])
     for process in rig.cluster.daemons:
         process.jump_clock(seconds)
     wanted_ms = before_ms + seconds * 1000
-    rig.wait_until(lambda: all(map_time_ms(process) >= wanted_ms for process in rig.servers), "map time", 60)
+    rig.wait_until(lambda: all(cluster_time_ms(process) >= wanted_ms for process in rig.servers), "map time", 60)
 
 
-def map_time_ms(process: DaemonProcess) -> int:
+def cluster_time_ms(process: DaemonProcess) -> int:
     if not process.running or process.daemon is None:
         return 0
-    return process.daemon.machine.map_time_ms
+    return process.daemon.machine.cluster_time_ms
 
 
 @pytest.mark.long
@@ -180,7 +180,7 @@ def test_a_request_of_an_evicted_session_is_refused(seed: int, restarted: bool) 
     with Rig(3, seed, max_raft_state=1000) as rig:
         clerk = rig.clerk()
         raw = raw_of(rig, clerk)
-        stamp_ms = map_time_ms(rig.servers[0])
+        stamp_ms = cluster_time_ms(rig.servers[0])
         done = raw.command(APPEND, KEY, b"done ", stamp_ms=stamp_ms)
         clerk.do(raw.write(done))
         rig.wait_equal()
@@ -197,7 +197,7 @@ def test_a_request_of_an_evicted_session_is_refused(seed: int, restarted: bool) 
         refused(clerk, again, raw.command(APPEND, KEY, b"late ", seq=2, stamp_ms=stamp_ms), Expired)
         unknown = raw_of(rig, clerk)
         refused(clerk, unknown, unknown.command(APPEND, KEY, b"never ", stamp_ms=stamp_ms), Expired)
-        fresh_ms = map_time_ms(rig.leader())
+        fresh_ms = cluster_time_ms(rig.leader())
         clerk.do(again.write(raw.command(APPEND, KEY, b"new ", seq=3, first_unacked=3, stamp_ms=fresh_ms)))
         found = clerk.do(clerk.kv.get(KEY))
         assert found is not None and found.value == b"done new "

@@ -191,7 +191,7 @@ def test_a_backup_from_the_future_is_refused() -> None:
 
 @pytest.mark.parametrize(("passed_ms", "added_ms"), [(4_000, 4_000), (2 * GAP_MS, 0)])
 def test_a_backup_is_never_dated_before_the_previous_one(passed_ms: int, added_ms: int) -> None:
-    new = BACKUP._replace(made_ms=BACKUP.made_ms - 300_000, map_time_ms=BACKUP.map_time_ms + passed_ms)
+    new = BACKUP._replace(made_ms=BACKUP.made_ms - 300_000, cluster_time_ms=BACKUP.cluster_time_ms + passed_ms)
     assert dated_after(new, []) == new and dated_after(BACKUP, [new]) == BACKUP
     dated = decode_manifest(dated_after(new, [BACKUP]).encode(), "")
     assert (dated.made_ms, dated.taken_ms) == (BACKUP.made_ms + added_ms, new.made_ms)

@@ -216,7 +216,7 @@ def test_a_bad_manifest_is_refused(encoded: bytes, text: str) -> None:
 
 def test_versions_begin_above_those_of_the_old_cluster_and_of_an_earlier_restore() -> None:
     manifest = Files().manifest
-    assert revision_after(floor_of(manifest, 0)) == revision_after(manifest.map_time_ms) + (1 << 40)
+    assert revision_after(floor_of(manifest, 0)) == revision_after(manifest.cluster_time_ms) + (1 << 40)
     for first_ms in (manifest.made_ms - 86_400_000, manifest.made_ms, manifest.made_ms + 10**11):
         assert floor_of(manifest, first_ms + 5_000) == floor_of(manifest, first_ms) + 5_000
 

@@ -158,7 +158,7 @@ def test_a_full_restore_does_not_hide_a_write_to_an_incomplete_collection():
         later.replica.run(later.client.command(PUT, marker, mark.value, None))
         await kv.delete_prefix(KEY)
         async with BackupClient(kv._cluster.addresses, rng=kv._cluster.rng) as client:
-            full = await Restoring.begin(client, bytes(16), (await client.standing()).map_time_ms + GAP_MS)
+            full = await Restoring.begin(client, bytes(16), (await client.standing()).cluster_time_ms + GAP_MS)
             await full.fill(later.contents().pairs(), Throttle(), lambda _: None)
             await full.complete()
             await wait_until_open(client)

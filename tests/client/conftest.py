@@ -30,7 +30,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         "rpc.pool.CONNECT_TIMEOUT_S",
         "txn.locking.RELEASE_S",
         "txn.locking.RELEASE_RETRIES_S",
-        "rpc.routing.MAP_TIME_OLD_S",
+        "rpc.routing.CLUSTER_TIME_OLD_S",
     ):
         monkeypatch.setattr(f"raftkv.client.{name}", NEVER_S)
 

@@ -221,7 +221,7 @@ class FakeCluster:
 
     shards: int = 4
     gids: tuple[int, ...] = (1, 2)
-    map_time_ms: int = 1_000
+    cluster_time_ms: int = 1_000
     controllers: list[FakeServer] = field(default_factory=list)
     groups: dict[int, list[FakeServer]] = field(default_factory=dict)
     leaders: dict[int, FakeServer | None] = field(default_factory=dict)
@@ -369,7 +369,7 @@ class FakeCluster:
     def config(self, shard_map: ShardMap) -> list[Any]:
         """The reply to a CONFIG, with this map."""
         state = [0, self.coordinator_groups(), [LEVEL.number, LEVEL.release], self.addresses, []]
-        return [shard_map.encode(), self.map_time_ms, *state, encode_losses(NOTHING_LOST), NO_RESTORE, [0, 0]]
+        return [shard_map.encode(), self.cluster_time_ms, *state, encode_losses(NOTHING_LOST), NO_RESTORE, [0, 0]]
 
     def coordinator_groups(self) -> list[Any]:
         """The registered coordinator groups, as [gid, addresses]."""

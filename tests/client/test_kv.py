@@ -292,7 +292,7 @@ def test_an_expired_first_attempt_begins_again_with_a_new_stamp() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             await kv.get(key_of(1))
-            cluster.map_time_ms = 9_000_000
+            cluster.cluster_time_ms = 9_000_000
             cluster.groups[1][0].rules.append(on_verb(Verb.WRITE, first(1, refusing(errors.Expired("old")))))
             await kv.put(key_of(1), b"x")
             stamps = [asked.command[5] for asked in cluster.asked(Verb.WRITE)]

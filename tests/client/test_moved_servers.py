@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc.retry import BACKOFF_S_MAX
-from raftkv.client.rpc.routing import MAP_TIME_OLD_S, REFRESH_S_MIN
+from raftkv.client.rpc.routing import CLUSTER_TIME_OLD_S, REFRESH_S_MIN
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import WrongPeer
 from raftkv.protocol.messages import Hello, Verb
@@ -90,7 +90,7 @@ def test_controllers_that_move_one_by_one_are_followed() -> None:
             await kv.put(KEY, b"1")
             for replica in (2, 0, 1):
                 await cluster.move_controller(replica)
-                await kv._cluster.router.renew_map_time(kv._cluster.call("look"))
+                await kv._cluster.router.renew_cluster_time(kv._cluster.call("look"))
             for server in await cluster.move_group(1):
                 server.stop()
             await kv.put(KEY, b"2")
@@ -107,13 +107,13 @@ def test_controllers_are_found_although_other_servers_have_their_addresses(reuse
                 router.more_controllers = lambda: cluster.addresses
             for replica in range(3):
                 if not is_of_a_daemon:
-                    await router.renew_map_time(kv._cluster.call("look"))
+                    await router.renew_cluster_time(kv._cluster.call("look"))
                 await cluster.move_controller(replica)
                 cluster.leaders[0] = cluster.controllers[2 if replica < 2 else 0]
             for server in former[:reused]:
                 server.hello = Hello(role="shardkv", gid=9, replica=0)
                 await server.start()
-            await router.renew_map_time(kv._cluster.call("look"))
+            await router.renew_cluster_time(kv._cluster.call("look"))
             assert any(server.asked(Verb.CONFIG) for server in cluster.controllers)
 
     with_cluster(run, MovingCluster)
@@ -130,7 +130,7 @@ def test_reader_follows_the_controllers_although_the_given_ones_hang():
                 former.rules.append(drop)
                 await former.start()
                 for _ in range(5):
-                    await asyncio.sleep(MAP_TIME_OLD_S + 3)
+                    await asyncio.sleep(CLUSTER_TIME_OLD_S + 3)
                     await kv.get(KEY)
             await asyncio.sleep(1)
             assert kv._cluster.router._current_controllers == tuple(cluster.addresses)

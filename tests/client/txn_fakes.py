@@ -29,7 +29,7 @@ from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import Check, Exists, Get, Gets, KeysRead, Queue, Range
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import LEVEL, Asked, FakeCluster, FakeServer, with_cluster
-from tests.machines.support import Replica, config_command, map_time_command, read_key
+from tests.machines.support import Replica, cluster_time_command, config_command, read_key
 from tests.protocol.request_samples import decoded
 from tests.wire import (
     BEGIN,
@@ -60,7 +60,7 @@ class TxnCluster(FakeCluster):
     Advisory locks are granted at once.
     """
 
-    map_time_ms: int = NOW_MS
+    cluster_time_ms: int = NOW_MS
     with_coordinators: bool = True
     coordinators: list[FakeServer] = field(default_factory=list)
     machines: dict[int, Replica[KvMachine]] = field(default_factory=dict)
@@ -87,10 +87,10 @@ class TxnCluster(FakeCluster):
         self.tick(0)
 
     def tick(self, advance_ms: int) -> None:
-        self.map_time_ms += advance_ms
+        self.cluster_time_ms += advance_ms
         for machine in self.machines.values():
-            machine.run_one(map_time_command(self.map_time_ms))
-        self.records.run_one([MAP_TIME, self.map_time_ms])
+            machine.run_one(cluster_time_command(self.cluster_time_ms))
+        self.records.run_one([MAP_TIME, self.cluster_time_ms])
 
     @property
     def servers(self) -> list[FakeServer]:

@@ -89,7 +89,7 @@ def test_sweeps_are_repeated_only_while_they_find_expired_sessions(
     monkeypatch: pytest.MonkeyPatch, expire: bool
 ) -> None:
     monkeypatch.setattr(sessions.SessionTable.sweep, "__defaults__", (10,))
-    monkeypatch.setattr(map_follower, "MAP_TIME_STEP_MS", 5_000)
+    monkeypatch.setattr(map_follower, "CLUSTER_TIME_STEP_MS", 5_000)
     with Rig(1, 1, shards=1) as rig:
         leader = rig.leader()
         daemon, machine = leader.daemon, shards_of(leader)

@@ -29,8 +29,8 @@ from tests.machines.support import (
     Client,
     Replica,
     addresses_of,
+    cluster_time_command,
     config_command,
-    map_time_command,
     one_group,
     past_owners,
 )
@@ -83,7 +83,7 @@ class World:
         self.oracle = Replica(KvMachine(99, session_lifetime_ms=10**12))
         self.oracle.run_one(config_command(one_group(99, SHARDS)))
         self.configs = [ShardMap.initial(SHARDS)]
-        self.map_time_ms = 0
+        self.cluster_time_ms = 0
         self.writers = [Writer(number) for number in range(1, 5)]
         self.messages: list[Callable[[], None]] = []
         self.healed = False
@@ -111,8 +111,8 @@ class World:
         elif choice < 0.77:
             del group.proposed[rng.randrange(len(group.proposed) + 1) :]  # another leader: proposals may be lost
         elif choice < 0.78 and self.expiries:
-            self.map_time_ms += rng.choice((10, 100, 300, CHANGE_LIST_IDLE_MS))
-            self.propose(group, map_time_command(self.map_time_ms))
+            self.cluster_time_ms += rng.choice((10, 100, 300, CHANGE_LIST_IDLE_MS))
+            self.propose(group, cluster_time_command(self.cluster_time_ms))
         else:
             self.apply(group)
 
@@ -189,7 +189,7 @@ class World:
             value = rng.randbytes(rng.choice((1, 3, 40)))
             arguments: dict[int, list[Any]] = {PUT: [value, None], APPEND: [value], DELETE: [], CAS: [b"", value]}
             args = arguments[kind]
-            writer.client.stamp_ms = self.map_time_ms
+            writer.client.stamp_ms = self.cluster_time_ms
             writer.open = writer.client.command(kind, key, *args)
         command = writer.open
         shard = command[1]

@@ -23,7 +23,7 @@ from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import Entry, EntryKind
 from tests import wire as op
-from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_command, map_time_command
+from tests.machines.support import CLUSTER_ID, Replica, addresses_of, cluster_time_command, config_command
 from tests.wire import (
     APPEND,
     CAS,
@@ -143,9 +143,9 @@ def move_command(rng: random.Random, num: int, index: int) -> list[Any]:
     return [op.EXPORT_LIST, shard, 2, config_num, attempt]
 
 
-def make_txid(map_time_ms: int, entropy: bytes) -> bytes:
+def make_txid(cluster_time_ms: int, entropy: bytes) -> bytes:
     """Not imported, because the releases have it in different modules."""
-    return map_time_ms.to_bytes(8) + entropy
+    return cluster_time_ms.to_bytes(8) + entropy
 
 
 def txid_of(rng: random.Random, now_ms: int) -> bytes:
@@ -307,7 +307,7 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
             config = ShardMap(num + rng.choice([0, 0, 1]) * (num == 5), tuple(owners), groups)
             commands.insert(rng.randrange(len(commands) + 1), config_command(config))
         if rng.random() < 0.2:
-            commands.insert(rng.randrange(len(commands) + 1), map_time_command(now_ms))
+            commands.insert(rng.randrange(len(commands) + 1), cluster_time_command(now_ms))
         if rng.random() < 0.3:
             commands.insert(rng.randrange(len(commands) + 1), [PURGE, rng.randrange(SHARDS), rng.choice([1, 2, 100])])
         for _ in range(rng.choice([0, 0, 1, 3])):

@@ -181,8 +181,8 @@ def config_command(config: ShardMap) -> list[Any]:
     return [CONFIG, config.encode()]
 
 
-def map_time_command(map_time_ms: int) -> list[Any]:
-    return [MAP_TIME, map_time_ms]
+def cluster_time_command(cluster_time_ms: int) -> list[Any]:
+    return [MAP_TIME, cluster_time_ms]
 
 
 def kv_replica(gid: int = 1, *, config: ShardMap | None = None, **options: Any) -> Replica[KvMachine]:

@@ -19,10 +19,10 @@ TXID = make_txid(NOW_MS, b"entropy8")
 DIGEST = b"d" * 16
 
 
-def coordinators(map_time_ms: int = NOW_MS) -> Replica[coord.CoordinatorMachine]:
+def coordinators(cluster_time_ms: int = NOW_MS) -> Replica[coord.CoordinatorMachine]:
     replica = Replica(coord.CoordinatorMachine())
-    if map_time_ms:
-        assert replica.run_one([MAP_TIME, map_time_ms]) == [0, map_time_ms]
+    if cluster_time_ms:
+        assert replica.run_one([MAP_TIME, cluster_time_ms]) == [0, cluster_time_ms]
     return replica
 
 
@@ -87,9 +87,9 @@ def test_a_new_leader_aborts_what_is_undecided_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("map_time_ms", [0, NOW_MS])
-def test_a_doubt_about_an_unknown_txid_is_an_abort_that_has_ended(map_time_ms: int) -> None:
+def test_a_doubt_about_an_unknown_txid_is_an_abort_that_has_ended(cluster_time_ms: int) -> None:
     """Also before the coordinators know what time it is."""
-    replica = coordinators(map_time_ms)
+    replica = coordinators(cluster_time_ms)
     assert replica.run_one([FENCE, TXID, []]) == [0, TxnState.ABORTED]
     assert not replica.machine.open
     assert replica.run_one([BEGIN, TXID, DIGEST, [1]]) == [0, TxnState.ABORTED]
@@ -167,4 +167,4 @@ def test_everything_is_there_again_after_a_restart() -> None:
     replica.machine = coord.CoordinatorMachine()
     replica.machine.load(replica.engine)
     assert replica.machine.open == known
-    assert replica.machine.map_time_ms == NOW_MS
+    assert replica.machine.cluster_time_ms == NOW_MS

@@ -86,7 +86,7 @@ def test_reloaded_replicas_stay_equal(role: str, seed: int) -> None:
                 reload(replica, make)
     for replica in replicas:
         assert replica.engine.rows == steady.engine.rows
-        assert replica.machine.map_time_ms == steady.machine.map_time_ms
+        assert replica.machine.cluster_time_ms == steady.machine.cluster_time_ms
         assert replica.machine.sweep_pending == steady.machine.sweep_pending
 
 

@@ -27,7 +27,7 @@ from raftkv.machines.shardkv.keys.writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.storage.engine import Overlay
-from tests.machines.support import Client, DictEngine, Replica, kv_replica, map_time_command, read_key
+from tests.machines.support import Client, DictEngine, Replica, cluster_time_command, kv_replica, read_key
 from tests.wire import APPEND, CAS, DELETE, MAP_TIME, PUT
 
 HOUR_MS = 3_600_000
@@ -274,7 +274,7 @@ def test_the_cache_counts_replies_too() -> None:
 
 def test_a_request_older_than_the_lifetime_is_refused() -> None:
     replica, client = kv_replica(), Client(1)
-    replica.run(map_time_command(2 * HOUR_MS))
+    replica.run(cluster_time_command(2 * HOUR_MS))
     assert replica.run_one(client.command(APPEND, KEY, b"x", stamp_ms=HOUR_MS - 1)) == TOO_OLD
     assert not session_rows(replica), "nothing is recorded"
     assert replica.run_one(client.command(APPEND, KEY, b"x", seq=1, stamp_ms=HOUR_MS)) == [0, 1]
@@ -285,9 +285,9 @@ def test_an_evicted_session_is_not_taken_for_a_new_client() -> None:
     replica, client = kv_replica(), Client(1)
     command = client.command(APPEND, KEY, b"x", stamp_ms=5)
     assert replica.run_one(command) == [0, 1]
-    replica.run(map_time_command(HOUR_MS + 5))
+    replica.run(cluster_time_command(HOUR_MS + 5))
     assert replica.run_one(command) == [0, 1], "at the horizon the session is still there"
-    replica.run(map_time_command(HOUR_MS + 6))
+    replica.run(cluster_time_command(HOUR_MS + 6))
     assert not session_rows(replica)
     assert replica.run_one(command) == TOO_OLD
     replica.machine.load(replica.engine)
@@ -303,7 +303,7 @@ def test_a_row_lives_by_its_highest_stamp() -> None:
     old = client.command(APPEND, KEY, b"1", first_unacked=1, stamp_ms=5)
     young = client.command(APPEND, KEY, b"2", first_unacked=1, stamp_ms=1000)
     replica.run(young, old)
-    replica.run(map_time_command(HOUR_MS + 500))
+    replica.run(cluster_time_command(HOUR_MS + 500))
     assert len(session_rows(replica)) == 1
     assert replica.run_one(young) == [0, 1]
     assert replica.run_one(old) == TOO_OLD
@@ -311,7 +311,7 @@ def test_a_row_lives_by_its_highest_stamp() -> None:
 
 def test_lifetime_is_configurable() -> None:
     replica = kv_replica(session_lifetime_ms=100)
-    replica.run(map_time_command(200))
+    replica.run(cluster_time_command(200))
     assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=99)) == TOO_OLD
     assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=100)) == [0, 1]
 
@@ -363,11 +363,11 @@ def test_the_sweep_is_bounded_and_goes_on_from_its_cursor(monkeypatch: pytest.Mo
 def test_the_sweep_sees_what_its_own_entry_did() -> None:
     replica, client = kv_replica(), Client(1)
     command = client.command(APPEND, KEY, b"x", stamp_ms=5)
-    results = replica.run(command, map_time_command(HOUR_MS + 6), command)
+    results = replica.run(command, cluster_time_command(HOUR_MS + 6), command)
     assert results == [[0, 1], [0, HOUR_MS + 6], TOO_OLD]
     assert not session_rows(replica)
     renewed = client.command(APPEND, KEY, b"y", stamp_ms=HOUR_MS + 6)
-    assert replica.run(map_time_command(0), renewed, map_time_command(0), renewed)[1::2] == [[0, 2], [0, 2]]
+    assert replica.run(cluster_time_command(0), renewed, cluster_time_command(0), renewed)[1::2] == [[0, 2], [0, 2]]
     assert len(session_rows(replica)) == 1
 
 
@@ -378,7 +378,7 @@ def test_a_swept_session_is_forgotten_by_the_cache(others: int) -> None:
     replica.run(client.command(APPEND, KEY, b"x", stamp_ms=5))
     for number in range(others):
         replica.run(Client(100 + number).command(APPEND, KEY, b"y", stamp_ms=HOUR_MS))
-    replica.run(map_time_command(HOUR_MS + 6))
+    replica.run(cluster_time_command(HOUR_MS + 6))
     replica.run(client.command(APPEND, KEY, b"z", first_unacked=1, stamp_ms=HOUR_MS))
     (row,) = [row for key, row in session_rows(replica).items() if client.client_id in key]
     assert list(Session.decode(row).replies) == [2]

@@ -24,7 +24,7 @@ from raftkv.machines.shardkv.transactions.locks import Prepared
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import EntryKind
 from raftkv.storage.engine import Overlay
-from tests.machines.support import Replica, addresses_of, config_command, map_time_command, read_key
+from tests.machines.support import Replica, addresses_of, cluster_time_command, config_command, read_key
 
 SHARDS = 4
 GIDS = (1, 2)
@@ -161,7 +161,7 @@ class Groups:
         self.holders[number] = 3 - self.holders[number]
         self._configure()
         new = self.of(number)
-        new.run_one(map_time_command(old.machine.map_time_ms))
+        new.run_one(cluster_time_command(old.machine.cluster_time_ms))
         shards: Any = old.machine.shards
         shard = shards.here[number]
         meta = unpack_meta(shard.meta_row())._replace(incarnation=Incarnation(self._num, 1), state=ShardState.IMPORTING)

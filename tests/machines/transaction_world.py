@@ -31,7 +31,7 @@ from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
-from tests.machines.support import Replica, map_time_command
+from tests.machines.support import Replica, cluster_time_command
 from tests.machines.transaction_groups import COORDINATORS, GIDS, KEYS, SHARDS, Groups, Lists, Network
 from tests.machines.transaction_leader import Leader
 from tests.wire import MAP_TIME, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK
@@ -82,7 +82,7 @@ class World:
         self.network = Network(self.rng)
         self.send, self.hits = self.network.send, self.network.hits
         self.time_ns = 0
-        self.map_time_ms = 10_000_000
+        self.cluster_time_ms = 10_000_000
         self.open: list[Txn] = []
         self.all: dict[bytes, Txn] = {}
         self.backups: list[Lists] = []
@@ -131,14 +131,14 @@ class World:
 
     def tick(self) -> None:
         """Advance cluster time. Each machine logs it at its own pace."""
-        self.map_time_ms += self.rng.choice([10, 500, 4_000])
+        self.cluster_time_ms += self.rng.choice([10, 500, 4_000])
         self._set_time([gid for gid in (*GIDS, COORDINATORS) if self.rng.random() < 0.8])
 
     def jump(self) -> None:
         """Advance cluster time to around the end of the outcomes' lifetime, and go on quickly with the safe point."""
         if any(not prepared.shards and txid_ms(txid) <= self._lost_ms for txid, prepared in self.groups.prepared()):
             return  # see `lose_coordinators`
-        self.map_time_ms += OUTCOME_LIFETIME_MS + self.rng.choice([-5_000, 0, 0, 5_000])
+        self.cluster_time_ms += OUTCOME_LIFETIME_MS + self.rng.choice([-5_000, 0, 0, 5_000])
         self.tick()
         self.open = [txn for txn in self.open if txn.sent]
         if self.time_ns >= self._upgrade_ns:
@@ -147,9 +147,9 @@ class World:
     def _set_time(self, gids: list[int]) -> None:
         for gid in gids:
             if gid == COORDINATORS:
-                self.coordinators.run_one([MAP_TIME, self.map_time_ms])
+                self.coordinators.run_one([MAP_TIME, self.cluster_time_ms])
             else:
-                self.groups.by_gid[gid].run_one(map_time_command(self.map_time_ms))
+                self.groups.by_gid[gid].run_one(cluster_time_command(self.cluster_time_ms))
 
     def follow_level(self) -> None:
         """Once the cluster is at level 2, raise one group's level, and the coordinators' when all groups have it."""
@@ -184,7 +184,7 @@ class World:
         That may undo a commit of the logged rule, if no shard has heard of it. Such transactions are settled by their
         outcomes, so they must not be older than those; commits by votes have neither limit.
         """
-        horizon_ms = self.map_time_ms - OUTCOME_LIFETIME_MS // 2
+        horizon_ms = self.cluster_time_ms - OUTCOME_LIFETIME_MS // 2
         if any(not prepared.shards and txid_ms(txid) < horizon_ms for txid, prepared in self.groups.prepared()):
             return
         for txid, record in self.coordinators.machine.open.items():
@@ -195,8 +195,8 @@ class World:
         )
         for leader in self.leaders:
             leader.is_lost = True
-        self._lost_ms = self.map_time_ms
-        self.map_time_ms += 1_001
+        self._lost_ms = self.cluster_time_ms
+        self.cluster_time_ms += 1_001
         self.coordinators = Replica(CoordinatorMachine())
         self.coordinators.machine.set_level(1)
         self._set_time([COORDINATORS])
@@ -250,8 +250,8 @@ class World:
     def begin(self) -> None:
         if len(self.open) >= 6:
             return
-        txid = make_txid(self.map_time_ms - self.rng.randrange(1_000), self.rng.randbytes(8))
-        age = self.rng.choice([txid, make_txid(self.map_time_ms - 5_000, txid[8:])])
+        txid = make_txid(self.cluster_time_ms - self.rng.randrange(1_000), self.rng.randbytes(8))
+        age = self.rng.choice([txid, make_txid(self.cluster_time_ms - 5_000, txid[8:])])
         txn = self.all[txid] = Txn(txid, age, self.time_ns, one_group=self.rng.random() < 0.25)
         self.open.append(txn)
 
@@ -352,7 +352,7 @@ class World:
         tombstone: a fence takes shards that have dropped the outcome of a commit for shards that never committed.
         """
         txn = self.all[txid]
-        if committed is False and not by_tombstone and txid_ms(txid) < self.map_time_ms - OUTCOME_LIFETIME_MS:
+        if committed is False and not by_tombstone and txid_ms(txid) < self.cluster_time_ms - OUTCOME_LIFETIME_MS:
             committed = None
         if committed is not None and not txn.may_be_undone:
             assert txn.reported in (None, committed), "a client was told both"
@@ -397,7 +397,7 @@ class World:
         raise AssertionError("not settled")
 
     def check(self) -> None:
-        self.map_time_ms += 60_000
+        self.cluster_time_ms += 60_000
         self._set_time(list(GIDS))
         assert not any(group.machine.participants.explicit_locks for group in self.groups.by_gid.values()), (
             "a lock is left"

@@ -154,7 +154,7 @@ def test_the_limits_and_other_numbers() -> None:
         f"from {retry.BACKOFF_S_MIN * 1000:g} to {retry.BACKOFF_S_MAX * 1000:g} ms",
         f"stops after {settings.TIMEOUT_S_DEFAULT:g} s",
         f"expires {SESSION_LIFETIME_MS // 60_000} minutes",
-        f"over {routing.MAP_TIME_STALE_S / 60:g} minutes ago",
+        f"over {routing.CLUSTER_TIME_STALE_S / 60:g} minutes ago",
     )
     assert [statement for statement in statements if statement not in TEXT] == []
 

@@ -52,7 +52,7 @@ class FakeRole:
         self.replica = rig.replica
         self.store = rig.store
         self.machine: Any = rig.replica.machine
-        self.map_time_ms = 1 << 40
+        self.cluster_time_ms = 1 << 40
         self.commits: list[Any] = []
         self.waited_for: set[bytes] = set()
         self.reads = self

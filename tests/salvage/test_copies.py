@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.daemons.replica.applying import Applier
-from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, META_END, META_PREFIX, config_key
+from raftkv.machines.rows import CLUSTER_TIME_KEY, CONFIG_NUM_KEY, META_END, META_PREFIX, config_key
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.raft.level import Level
 from raftkv.storage.store import APPLIED_KEY, MEMBERSHIP_KEY
@@ -180,7 +180,9 @@ def test_a_damaged_block_costs_only_its_keys(data: Path, whole: dict) -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"", b"\x01\xff\x07"])
-@pytest.mark.parametrize("row", [APPLIED_KEY, MEMBERSHIP_KEY, CONFIG_NUM_KEY, MAP_TIME_KEY, config_key(1), META_PREFIX])
+@pytest.mark.parametrize(
+    "row", [APPLIED_KEY, MEMBERSHIP_KEY, CONFIG_NUM_KEY, CLUSTER_TIME_KEY, config_key(1), META_PREFIX]
+)
 def test_a_row_that_can_not_be_decoded_is_damage(data: Path, row: bytes, garbage: bytes) -> None:
     compact(data / "shardkv-1-0")
     with store_of(data / "shardkv-1-0") as store:

@@ -177,7 +177,7 @@ def test_versions_exceed_those_of_a_restore_whose_cluster_time_is_not_logged_yet
 def test_versions_exceed_those_of_a_lost_tail_of_any_length() -> None:
     year_ms, first = 365 * 86_400_000, config(1, 1, 2)
     manifest = salvage(stale=[Log(1).then(first, [op.MAP_TIME, 9_000]), Log(2).then(first, [op.MAP_TIME, 7])]).manifest
-    assert manifest.map_time_ms == 9_000
+    assert manifest.cluster_time_ms == 9_000
     assert floor_of(manifest, manifest.made_ms + year_ms) > 9_000 + year_ms
 
 

@@ -134,8 +134,8 @@ def short_lifetime(patch: pytest.MonkeyPatch) -> None:
     """Outcomes are dropped after one second instead of an hour, and every group hears of each second that passes."""
     patch.setattr(participants, "OUTCOME_LIFETIME_MS", 1_000)
     patch.setattr(coordinator, "OUTCOME_LIFETIME_MS", 1_000)
-    patch.setattr(map_follower, "MAP_TIME_STEP_MS", 1_000)
-    patch.setattr(coordinator_daemon, "MAP_TIME_STEP_MS", 1_000)
+    patch.setattr(map_follower, "CLUSTER_TIME_STEP_MS", 1_000)
+    patch.setattr(coordinator_daemon, "CLUSTER_TIME_STEP_MS", 1_000)
     patch.setattr(safe_point, "ROUND_S", 0.5)
 
 

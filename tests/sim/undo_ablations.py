@@ -202,7 +202,7 @@ def trimmed_by_wall_clock(patch: pytest.MonkeyPatch) -> None:
 
     class WallClock:
         @property
-        def map_time_ms(self) -> int:
+        def cluster_time_ms(self) -> int:
             return int(wall_clock()() * 1000)
 
     view: Any = SimpleNamespace(term=WallClock())

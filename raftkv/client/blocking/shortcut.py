@@ -93,7 +93,7 @@ class Shortcut:
         inside = self._runner.inside
         try:
             inside.add(thread)
-            is_ready = self._cluster.router.is_map_time_fresh(started)  # only the event loop can refresh the cache
+            is_ready = self._cluster.router.is_cluster_time_fresh(started)  # only the event loop can refresh the cache
             config_num = self._prepare(first, started, any_replica=self._kv._any_replica) if is_ready else None
             body = None if config_num is None else self._send(first, config_num, started, flags)
             try:
@@ -117,12 +117,12 @@ class Shortcut:
         session = result = None
         try:
             inside.add(thread)
-            is_ready = router.is_map_time_fresh(started)
+            is_ready = router.is_cluster_time_fresh(started)
             config_num = self._prepare(first, started, any_replica=False) if is_ready else None
             if config_num is not None and _is_open(self._busy[first]):
                 session = sessions.of_shard(first.shard)
                 if (seq := session.try_begin(first)) is not None:
-                    command.stamp(first.shard, sessions.client_id, seq, session.first_unacked, router.map_time_ms)
+                    command.stamp(first.shard, sessions.client_id, seq, session.first_unacked, router.cluster_time_ms)
                     first.command = command.to_array()
                     result = self._send(first, config_num, started)
             try:

@@ -173,7 +173,7 @@ async def pin(cluster: Cluster, timeout_s: float | None = None) -> Pins:
     call, router = cluster.call("snapshot", timeout_s=timeout_s), cluster.router
     shard_map = await router.shard_map(call)
     if not router.coordinator_gids:
-        await router.renew_map_time(call)  # groups or coordinators may have come or gone
+        await router.renew_cluster_time(call)  # groups or coordinators may have come or gone
     while await router.common_route(call, range(shard_map.shards)) is not None:
         token = await _open(cluster, call)
         if token is not None:

@@ -184,18 +184,18 @@ class Cluster:
             command.stamp(*call.first.command[1:6])
             assert command.to_array() == call.first.command
         else:
-            await router.freshen_map_time(call)
+            await router.freshen_cluster_time(call)
             seq = session.try_begin()
             if seq is None:
                 seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not complete")
-            command.stamp(shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms)
+            command.stamp(shard, self.sessions.client_id, seq, session.first_unacked, router.cluster_time_ms)
         self._unsettled[call] = asyncio.current_task(self.caller.loop)
         try:
             try:
                 return await self._send(call, command, result_type)
             except Expired:  # nothing has applied: else the error would be OutcomeUnknown
-                await router.renew_map_time(call)
-                command.first_sent_ms = router.map_time_ms
+                await router.renew_cluster_time(call)
+                command.first_sent_ms = router.cluster_time_ms
                 return await self._send(call, command, result_type)
         except BaseException:
             has_failed = True

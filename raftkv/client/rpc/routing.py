@@ -71,14 +71,14 @@ EARLIER_MAP_WAIT_S = 1.0
 SEARCH_WAIT_S = 0.25
 """How long a request that has reached no replica waits for the search, before it tries them again."""
 
-MAP_TIME_OLD_S = 30.0
+CLUSTER_TIME_OLD_S = 30.0
 """At this age any request starts a refresh in the background, while writes continue with the old cluster time. That
 only makes a session seem older than it is, and a session lives for an hour of cluster time."""
 
-MAP_TIME_STALE_S = 600.0
+CLUSTER_TIME_STALE_S = 600.0
 """At this age a write first waits for the refresh, if a controller answers soon."""
 
-MAP_TIME_WAIT_S = 2.0
+CLUSTER_TIME_WAIT_S = 2.0
 """How long a write waits for that refresh."""
 
 BLOCKING_REFRESH_S = 0.25
@@ -89,7 +89,7 @@ class Fetched(NamedTuple):
     """A controller's answer to a request for the shard map (CONFIG)."""
 
     shard_map: ShardMap
-    map_time_ms: int
+    cluster_time_ms: int
     coordinators: Mapping[int, tuple[str, ...]]
     """The addresses of each group of coordinators, by gid; empty if no group has registered."""
     controllers: tuple[str, ...]
@@ -131,7 +131,7 @@ class Router:
         self._searches = Searches()
         self.level = 0
         """The highest cluster version that the controllers have reported."""
-        self._map_time_ms = 0
+        self._cluster_time_ms = 0
         self._fetched_at = 0.0
         self._refreshed_at = 0.0
         self._freshen_due = 0.0
@@ -141,12 +141,12 @@ class Router:
         self._freshening: asyncio.Task[None] | None = None
 
     @property
-    def map_time_ms(self) -> int:
-        return self._map_time_ms
+    def cluster_time_ms(self) -> int:
+        return self._cluster_time_ms
 
     def fresh_map(self, now: float) -> ShardMap | None:
         """The cached map, if neither it nor the cluster time has to be fetched before a transaction begins."""
-        return self._map if now < self._fetched_at + MAP_TIME_OLD_S else None
+        return self._map if now < self._fetched_at + CLUSTER_TIME_OLD_S else None
 
     @property
     def cached_map(self) -> ShardMap | None:
@@ -223,8 +223,8 @@ class Router:
         group = self._holders.get(shard) or self._groups.get(shard_map.owners[shard])
         return None if group is None else (shard_map, shard, group)
 
-    def is_map_time_fresh(self, now: float) -> bool:
-        """Whether `freshen_map_time` would do nothing. Any thread may call this."""
+    def is_cluster_time_fresh(self, now: float) -> bool:
+        """Whether `freshen_cluster_time` would do nothing. Any thread may call this."""
         return now < self._freshen_due
 
     def span_groups(self, shards: Sequence[int]) -> bool:
@@ -323,21 +323,21 @@ class Router:
 
     # ---- cluster time
 
-    async def freshen_map_time(self, call: Call, stale_s: float | None = None) -> None:
+    async def freshen_cluster_time(self, call: Call, stale_s: float | None = None) -> None:
         """Refresh the cached cluster time if it is old. This precedes a write's first attempt.
 
-        The write doesn't wait for that unless the cached value is older than `stale_s` (by default `MAP_TIME_STALE_S`).
-        Even then it waits for `MAP_TIME_WAIT_S` at most, and not at all if no controller answered recently.
+        The write doesn't wait for that unless the cached value is older than `stale_s` (by default `CLUSTER_TIME_STALE_S`).
+        Even then it waits for `CLUSTER_TIME_WAIT_S` at most, and not at all if no controller answered recently.
         """
         now = self._caller.loop.time()
-        is_stale = now - self._fetched_at >= (MAP_TIME_STALE_S if stale_s is None else stale_s)
+        is_stale = now - self._fetched_at >= (CLUSTER_TIME_STALE_S if stale_s is None else stale_s)
         if self._map is None or now < (self._unanswered_until if is_stale else self._freshen_due):
             return
         freshening = self._start_freshening()
         if is_stale:
-            await asyncio.wait([freshening], timeout=min(MAP_TIME_WAIT_S, call.deadline - now))
+            await asyncio.wait([freshening], timeout=min(CLUSTER_TIME_WAIT_S, call.deadline - now))
 
-    async def renew_map_time(self, call: Call) -> None:
+    async def renew_cluster_time(self, call: Call) -> None:
         """Fetch the cluster time now, because a server rejected it as too old. Raise when `call`'s deadline passes."""
         await self._fetch(call, NO_WAIT, 0)
 
@@ -411,7 +411,7 @@ class Router:
     async def _refresh_in_background(self, call: Call) -> None:
         freshening, now = self._start_freshening(), self._caller.loop.time()
         if self.is_blocking and now >= self._next_wait_at:
-            self._next_wait_at = now + MAP_TIME_WAIT_S
+            self._next_wait_at = now + CLUSTER_TIME_WAIT_S
             await asyncio.wait([freshening], timeout=min(BLOCKING_REFRESH_S, (call.deadline - now) / 4))
 
     def _start_freshening(self) -> asyncio.Task[None]:
@@ -605,10 +605,10 @@ class Router:
     def _update(self, fetched: Fetched, asked_at: float) -> None:
         self._refreshed_at = asked_at
         self.level = max(self.level, fetched.level)
-        if fetched.map_time_ms >= self._map_time_ms:
-            self._map_time_ms = fetched.map_time_ms
+        if fetched.cluster_time_ms >= self._cluster_time_ms:
+            self._cluster_time_ms = fetched.cluster_time_ms
             self._fetched_at = asked_at
-            self._freshen_due = asked_at + MAP_TIME_OLD_S
+            self._freshen_due = asked_at + CLUSTER_TIME_OLD_S
         shard_map, latest = fetched.shard_map, self._map
         if latest is not None and shard_map.num < latest.num:
             return
@@ -650,11 +650,13 @@ class Router:
         try:
             while True:
                 began_s = loop.time()
-                call = Call("cluster time", None, is_write=False, now=began_s, timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
+                call = Call(
+                    "cluster time", None, is_write=False, now=began_s, timeout_s=CLUSTER_TIME_WAIT_S, rng=self._rng
+                )
                 try:
                     await self._fetch(call, NO_WAIT, 0)
                 except RaftKVError:
-                    self._freshen_due = loop.time() + MAP_TIME_OLD_S  # keep the old value
+                    self._freshen_due = loop.time() + CLUSTER_TIME_OLD_S  # keep the old value
                     self._add_current_controllers()  # this request may be too short to find all given ones unreachable
                     if not _was_suspended(call, loop.time()):
                         self._unanswered_until = self._freshen_due
@@ -693,15 +695,15 @@ _UNCONFIRMED: Final = 10
 
 def _fetched(body: Any) -> Fetched:
     """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
-    encoded_map, map_time_ms, _, coordinators, level, controllers, locations = first_fields(body, 7)
-    if type(encoded_map) is not bytes or type(map_time_ms) is not int:
+    encoded_map, cluster_time_ms, _, coordinators, level, controllers, locations = first_fields(body, 7)
+    if type(encoded_map) is not bytes or type(cluster_time_ms) is not int:
         raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):
             raise ValueError("the controllers' addresses are not an array of strings")
         return Fetched(
             ShardMap.decode(encoded_map),
-            map_time_ms,
+            cluster_time_ms,
             _locations(coordinators),
             tuple(controllers),
             _locations(locations),

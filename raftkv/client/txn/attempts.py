@@ -111,7 +111,7 @@ class Attempts:
             if self._renewed:
                 raise error
             self._renewed = True
-            await self._cluster.router.renew_map_time(self._cluster.call("cluster time"))
+            await self._cluster.router.renew_cluster_time(self._cluster.call("cluster time"))
             return
         scope = task_deadline()
         if self._failures >= ATTEMPTS_MAX or (

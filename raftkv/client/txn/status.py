@@ -79,7 +79,7 @@ async def txn_status(cluster: Cluster, read: ReadAt, txid: bytes) -> TxnStatus:
         return found if known is None or known is TxnStatus.EXPIRED else known
     if found is not None:
         return found
-    expired = known is TxnStatus.EXPIRED or txid_ms(txid) < cluster.router.map_time_ms - LIFETIME_MS
+    expired = known is TxnStatus.EXPIRED or txid_ms(txid) < cluster.router.cluster_time_ms - LIFETIME_MS
     return TxnStatus.EXPIRED if expired else TxnStatus.UNKNOWN
 
 

@@ -208,7 +208,7 @@ class Transaction:
             call = self._cluster.call("start of a transaction", timeout_s=self.timeout_s, command="begin")
             try:
                 shard_map = await router.shard_map(call)
-                await router.freshen_map_time(call)
+                await router.freshen_cluster_time(call)
             except BaseException as error:
                 self._end_span(error)
                 raise
@@ -234,7 +234,7 @@ class Transaction:
     def _open(self, shards: int) -> None:
         self._check_new()
         self._shards = shards
-        self._txid = make_txid(self._cluster.router.map_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
+        self._txid = make_txid(self._cluster.router.cluster_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
         self._locks = Locks(self._cluster, self._txid, self)
         self._process = self._cluster.process
         self._phase = TxnPhase.OPEN
@@ -852,8 +852,8 @@ class Transaction:
         The map time in it is at most a second old, so that a client that has idled doesn't make its transactions older.
         """
         router = self._cluster.router
-        await router.freshen_map_time(self._call("age of a transaction", None), AGE_STEP_S)
-        return make_txid(router.map_time_ms, self._txid[ID_BYTES // 2 :])
+        await router.freshen_cluster_time(self._call("age of a transaction", None), AGE_STEP_S)
+        return make_txid(router.cluster_time_ms, self._txid[ID_BYTES // 2 :])
 
     async def _lock_at(self, shard: int, keys: list[bytes]) -> None:
         assert self._locks is not None

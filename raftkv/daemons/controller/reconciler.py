@@ -138,7 +138,7 @@ class Reconciler:
         waits = [*planned.waits, *([] if planned.change is None else [f"next: {planned.change.reason}"])]
         asked = (request.group for request in planned.requests)
         waits += [f"{group} has answered: {self._refusals[group]}" for group in asked if group in self._refusals]
-        return overview(facts, waits, self._machine.map_time_ms)
+        return overview(facts, waits, self._machine.cluster_time_ms)
 
     def check_level(self, level: Level) -> None:
         """Raise BadRequest if a node runs a release that doesn't support this cluster version."""

@@ -111,7 +111,7 @@ class ControllerRole:
         groups = {} if self.machine.latest is None else self.machine.latest.groups
         return {
             "config_num": self.machine.config_num,
-            "map_time_ms": self.machine.map_time_ms,
+            "map_time_ms": self.machine.cluster_time_ms,
             "shards": [],
             "backup_age_ms": self.machine.backup_age_ms,
             "restoring": self.machine.restore.is_on,
@@ -277,7 +277,7 @@ class ControllerRole:
         level = self._store.level
         answer = [
             self._encoder.encode(latest, poll.map_digest) if poll.num == -1 else config.encode(),
-            machine.map_time_ms,
+            machine.cluster_time_ms,
             machine.last_ended_leave,
             list(machine.coordinators.items()),
             [level.number, level.release],

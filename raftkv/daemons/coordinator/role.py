@@ -70,7 +70,7 @@ class CoordinatorRole:
         )
         return {
             "config_num": self.config_num,
-            "map_time_ms": self.machine.map_time_ms,
+            "map_time_ms": self.machine.cluster_time_ms,
             "shards": [],
             "level_waits_for": self._view.term.level_waits_for,
             "transactions": list(islice(rows, SHOWN_MAX)),
@@ -84,7 +84,7 @@ class CoordinatorRole:
         txn = None if self.leader is None else self.leader.transactions.find(txid)
         if txn is not None:
             return int(1000 * (self._loop.time() - txn.opened_s))
-        return max(0, max(self._view.time_now_ms(), self.machine.map_time_ms) - txid_ms(txid))
+        return max(0, max(self._view.time_now_ms(), self.machine.cluster_time_ms) - txid_ms(txid))
 
     @property
     def open_count(self) -> int:
@@ -136,7 +136,7 @@ class CoordinatorRole:
 
     def _check_timestamp(self, txid: bytes) -> None:
         if is_txid(txid):  # a malformed one gets a permanent error later
-            self._view.check_timestamp(txid_ms(txid), self.machine.map_time_ms)
+            self._view.check_timestamp(txid_ms(txid), self.machine.cluster_time_ms)
 
     def _answer_status(self, token: tuple[ClientConnection, int, bytes], error: RaftKVError | None) -> None:
         client, request_id, txid = token

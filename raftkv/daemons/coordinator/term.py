@@ -17,7 +17,7 @@ from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.registration import Registration
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.remote.group_calls import GroupCalls, named_client
-from raftkv.daemons.remote.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_PER_POLL, ControllerPolls
+from raftkv.daemons.remote.map_follower import CLUSTER_TIME_STEP_MS, LONG_POLL_MS, SWEEPS_PER_POLL, ControllerPolls
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.commands.replicated import AdvanceClusterTime
@@ -96,11 +96,11 @@ class CoordinatorFollower(ControllerPolls):
         transactions.safe_point.start()
         await self._follow_level(reply)
         await self._follow_users(channel, reply)
-        if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= MAP_TIME_STEP_MS:
-            await self._log(AdvanceClusterTime(reply.map_time_ms))
+        if machine.sweep_pending or reply.cluster_time_ms - machine.cluster_time_ms >= CLUSTER_TIME_STEP_MS:
+            await self._log(AdvanceClusterTime(reply.cluster_time_ms))
         for _ in range(SWEEPS_PER_POLL):
             if machine.sweep_pending:
-                await self._log(AdvanceClusterTime(reply.map_time_ms))
+                await self._log(AdvanceClusterTime(reply.cluster_time_ms))
         await self._remember(reply, {})
         if not await self.registration.may_register(reply):
             return

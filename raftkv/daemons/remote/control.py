@@ -28,11 +28,11 @@ def known_controllers(options: DaemonOptions, store: Store) -> tuple[str, ...]:
 
 
 async def control(
-    calls: GroupCalls, controllers: Sequence[str], command: ControlCommand, map_time_ms: int, rng: random.Random
+    calls: GroupCalls, controllers: Sequence[str], command: ControlCommand, cluster_time_ms: int, rng: random.Random
 ) -> None:
     """Send a command to the controllers, in a new session. It must be idempotent, because a retry has another one.
 
     Raise the controllers' refusal, or what `GroupCalls.ask` raises.
     """
-    command.stamp(CONTROLLERS_SHARD, rng.randbytes(ID_BYTES), 1, 1, map_time_ms)
+    command.stamp(CONTROLLERS_SHARD, rng.randbytes(ID_BYTES), 1, 1, cluster_time_ms)
     await calls.ask(CONTROLLERS_GID, controllers, ControlRequest(command.encode()))

@@ -15,7 +15,7 @@ class TermView:
     """What the leader has heard during its term. It is empty on other replicas."""
 
     def __init__(self) -> None:
-        self.map_time_ms = 0
+        self.cluster_time_ms = 0
         """The latest cluster time; 0 before the first reply."""
         self.heard_s = 0.0
         """When `map_time_ms` was last raised, in loop time."""
@@ -52,12 +52,12 @@ class ControllerView:
     def time_now_ms(self) -> int:
         """Estimate the present cluster time, even while no controller answers. Safety must not depend on it."""
         term = self.term
-        return term.map_time_ms and term.map_time_ms + int((self._loop.time() - term.heard_s) * 1000)
+        return term.cluster_time_ms and term.cluster_time_ms + int((self._loop.time() - term.heard_s) * 1000)
 
     def time_now_ms_max(self) -> int:
         """Like `time_now_ms`, but a delayed reply makes this estimate too high instead of too low."""
         term = self.term
-        return term.map_time_ms and term.map_time_ms + int((self._loop.time() - term.asked_s) * 1000)
+        return term.cluster_time_ms and term.cluster_time_ms + int((self._loop.time() - term.asked_s) * 1000)
 
     def check_timestamp(self, timestamp_ms: int, logged_ms: int) -> None:
         """Raise Unavailable if a client's timestamp is so far ahead that its session or outcome would never be swept.
@@ -65,7 +65,9 @@ class ControllerView:
         `logged_ms` is the cluster time in the group's log. The error is transient, because this leader may be the one
         that is behind. A leader that has never reached a controller can't tell, and must keep serving.
         """
-        if timestamp_ms <= logged_ms + TIMESTAMP_AHEAD_MS_MAX or (self.term.is_cut_off and not self.term.map_time_ms):
+        if timestamp_ms <= logged_ms + TIMESTAMP_AHEAD_MS_MAX or (
+            self.term.is_cut_off and not self.term.cluster_time_ms
+        ):
             return
         now_ms = max(logged_ms, self.time_now_ms())
         if timestamp_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX:

@@ -62,7 +62,7 @@ ANSWER_TIMEOUT_S = 3.0
 """How much later than the end of a long poll its answer may come."""
 RETRY_S = 0.2
 """About how long to wait before another controller is asked."""
-MAP_TIME_STEP_MS = 60_000
+CLUSTER_TIME_STEP_MS = 60_000
 """How far map time, the controllers' clock, must have advanced before a group that holds no lock logs it."""
 SWEEPS_PER_POLL = 64
 """How many further sweeps of old outcomes are logged after one poll, one entry at a time, while more are due."""
@@ -159,8 +159,8 @@ class ControllerPolls(ABC):
             raise Malformed(f"invalid response to a CONFIG request: {error}") from None
         if num == -1:
             self._base = received
-        if reply.map_time_ms > self._term.map_time_ms:
-            self._term.map_time_ms = reply.map_time_ms
+        if reply.cluster_time_ms > self._term.cluster_time_ms:
+            self._term.cluster_time_ms = reply.cluster_time_ms
             self._term.asked_s, self._term.heard_s = asked_s, self._loop.time()
         self._view.coordinators = dict(reply.coordinators)
         self._view.losses = reply.losses
@@ -214,7 +214,7 @@ class ControllerPolls(ABC):
 
     async def _control(self, command: ControlCommand, reply: ConfigReply) -> None:
         controllers = self._controllers()
-        await control(self._calls, controllers, command, reply.map_time_ms, self._rng)
+        await control(self._calls, controllers, command, reply.cluster_time_ms, self._rng)
 
     async def _remember(self, reply: ConfigReply, groups: Mapping[int, tuple[str, ...]]) -> None:
         """Have the group's log say where the controllers live, and the `groups`, unless it does."""
@@ -267,12 +267,12 @@ class MapFollower(ControllerPolls):
         if 0 < machine.last_leave.num <= reply.last_ended_leave:
             await self._log(ServeAgain(machine.last_leave.num))
             log.info("%s: the group is not leaving and is serving requests again", self._name)
-        step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS
-        if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:
-            await self._log(AdvanceClusterTime(reply.map_time_ms))
+        step_ms = 1 if machine.participants.explicit_locks else CLUSTER_TIME_STEP_MS
+        if machine.sweep_pending or reply.cluster_time_ms - machine.cluster_time_ms >= step_ms:
+            await self._log(AdvanceClusterTime(reply.cluster_time_ms))
         for _ in range(SESSION_SWEEPS_PER_POLL):
             if machine.sweep_is_behind:
-                await self._log(AdvanceClusterTime(reply.map_time_ms))
+                await self._log(AdvanceClusterTime(reply.cluster_time_ms))
         for _ in range(SWEEPS_PER_POLL):
             if machine.participants.sweep_pending:
                 await self._log(TxnSweep(0, []))
@@ -302,7 +302,7 @@ class MapFollower(ControllerPolls):
         frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard anyway, and
         only at a higher level can this group take the configuration that says so.
         """
-        await self._log(AdvanceClusterTime(reply.map_time_ms))  # this waits for all earlier proposals
+        await self._log(AdvanceClusterTime(reply.cluster_time_ms))  # this waits for all earlier proposals
         for shard, state, gid, _ in self._machine.placement.held_shards():
             if state == ShardState.EXPORTING and reply.losses.groups.get(gid, 0) <= self._machine.config_num:
                 raise Unavailable(f"shard {shard} is on its way to group {gid}")

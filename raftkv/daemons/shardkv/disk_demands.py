@@ -118,7 +118,7 @@ class Demands:
         shard = machine.shards.serving.get(command.shard)
         if shard is None or not is_retained(shard, command.prefix):
             return []
-        plan = plan_slice(machine.keyspace, Overlay(engine), shard, *bounds, command.rows_max, machine.map_time_ms)
+        plan = plan_slice(machine.keyspace, Overlay(engine), shard, *bounds, command.rows_max, machine.cluster_time_ms)
         return [Change(shard.number, key_of(shard, row_key), keys.REMOVE) for row_key, _ in plan.rows]
 
     def _note_popped(self, key: bytes) -> None:

@@ -73,7 +73,7 @@ async def trim_journals(machine: KvMachine, replica: Replica, view: ControllerVi
         for number in sorted(shards.journals.retaining):
             for rule in shards.serving[number].rules:
                 margin_ms = min(max(rule.keep_ms, MARGIN_MS_MIN), MARGIN_MS_MAX)
-                cluster_ms = view.term.map_time_ms - margin_ms
+                cluster_ms = view.term.cluster_time_ms - margin_ms
                 if rule.size_bytes and rule.oldest_ms + rule.keep_ms + margin_ms // SLACK_SHARE < cluster_ms:
                     due.append(Trim(number, rule.prefix, cluster_ms))
         while due:

@@ -128,13 +128,13 @@ class ShardKvRole:
     def status(self, shows_secrets: bool) -> ShardKvStatus:
         """Without `shows_secrets`, the txids and keys of locks are left empty."""
         machine, replica, leader = self.machine, self.replica, self.leader
-        now_ms = max(self._view.time_now_ms(), machine.map_time_ms)
+        now_ms = max(self._view.time_now_ms(), machine.cluster_time_ms)
         group_ms = replica.raft.stamp_now(replica.now_ms())
         in_doubt = machine.participants.in_doubt()
         coordinated = {(each.txid, each.coordinator) for each in in_doubt}
         return {
             "config_num": machine.config_num,
-            "map_time_ms": machine.map_time_ms,
+            "map_time_ms": machine.cluster_time_ms,
             "shards": [(shard, state.name.lower()) for shard, state in machine.shards.states()],
             "load": [(number, shard.reads, shard.writes) for number, shard in machine.shards.serving.items()],
             "level_waits_for": self._view.term.level_waits_for,
@@ -167,9 +167,9 @@ class ShardKvRole:
     # ---- for the Redis gateway
 
     @property
-    def map_time_ms(self) -> int:
+    def cluster_time_ms(self) -> int:
         """The latest cluster time that this replica knows. It is the timestamp of Redis clients' writes."""
-        return max(self._view.term.map_time_ms, self.machine.map_time_ms)
+        return max(self._view.term.cluster_time_ms, self.machine.cluster_time_ms)
 
     @property
     def throttled_shards(self) -> Collection[int]:

@@ -64,7 +64,7 @@ class WriteRequests:
         if not self._machine.serves(shard):
             raise self._serving.not_served(shard)
         timestamp_ms = command.first_sent_ms
-        logged_ms = self._machine.map_time_ms
+        logged_ms = self._machine.cluster_time_ms
         if timestamp_ms > logged_ms + TIMESTAMP_AHEAD_MS_MAX:  # saves the hot path a call of interpreted code
             self._view.check_timestamp(timestamp_ms, logged_ms)
         writing = (client, request_id, raw, command, 0.0)

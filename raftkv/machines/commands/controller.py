@@ -237,7 +237,7 @@ class RecordBackup(AdminCommand, tag=79):
     permission = BACKUP
     since = 1
 
-    map_time_ms: Positive
+    cluster_time_ms: Positive
 
 
 # ---- users; `protocol/users.py` has the permission bits

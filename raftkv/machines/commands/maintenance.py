@@ -35,7 +35,7 @@ class ApplyConfigWithLoss(Command, tag=47):
     since = 1
 
     encoded_map: bytes
-    map_time_ms: Number
+    cluster_time_ms: Number
     gids: list[Gid]
     shards: list[ShardNumber]
     kept: list[tuple[ShardNumber, Gid]]

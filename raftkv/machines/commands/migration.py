@@ -76,7 +76,7 @@ class ImportInstall(ImportStep, tag=37):
     revision: Number
     last_delete_revision: Number
     min_timestamp_ms: Number
-    map_time_ms: Number
+    cluster_time_ms: Number
     clock_ms: Number = 0
 
     encode = Command._encode_array

@@ -19,7 +19,7 @@ class AdvanceClusterTime(Command, tag=33):
 
     label = "map_time"
 
-    map_time_ms: Number
+    cluster_time_ms: Number
 
 
 class StoreAddresses(Command, tag=46):

@@ -41,10 +41,10 @@ class LastLeaveBook:
         """The highest number of a leave that has ended. All earlier ones have ended, too."""
         return self._last.num - 1 if self._last.gids else self._last.num
 
-    def begin(self, view: Overlay, gids: tuple[int, ...], map_time_ms: int) -> int:
+    def begin(self, view: Overlay, gids: tuple[int, ...], cluster_time_ms: int) -> int:
         """Start a last leave of these groups, unless it is already active, and return its number."""
         if self._last.gids != gids:
-            self._save(view, LastLeaveRecord(self._last.num + 1, gids, map_time_ms))
+            self._save(view, LastLeaveRecord(self._last.num + 1, gids, cluster_time_ms))
         return self._last.num
 
     @property
@@ -59,8 +59,8 @@ class LastLeaveBook:
         if self._last.gids and num in (None, self._last.num):
             self._save(view, self._last._replace(gids=()))
 
-    def end_if_timed_out(self, view: Overlay, map_time_ms: int) -> None:
-        if self._last.gids and map_time_ms - self._last.began_ms >= LAST_LEAVE_MAX_MS:
+    def end_if_timed_out(self, view: Overlay, cluster_time_ms: int) -> None:
+        if self._last.gids and cluster_time_ms - self._last.began_ms >= LAST_LEAVE_MAX_MS:
             self.end(view)
 
     def _save(self, view: Overlay, record: LastLeaveRecord) -> None:

@@ -43,9 +43,9 @@ class LossBook:
         view.put(loss_key(config_num), msgpack.packb(loss))
         self._cache(config_num, loss)
 
-    def record_coordinators(self, view: Overlay, gids: list[int], map_time_ms: int) -> None:
+    def record_coordinators(self, view: Overlay, gids: list[int], cluster_time_ms: int) -> None:
         """Store that these coordinator groups were declared lost at this cluster time."""
-        self.coordinators |= dict.fromkeys(gids, map_time_ms)
+        self.coordinators |= dict.fromkeys(gids, cluster_time_ms)
         view.put(LOST_COORDINATORS_KEY, msgpack.packb(list(self.coordinators.items())))
 
     def _cache(self, config_num: int, loss: Loss) -> None:

@@ -62,11 +62,11 @@ from raftkv.machines.results import (
 )
 from raftkv.machines.rows import (
     CLUSTER_KEY,
+    CLUSTER_TIME_KEY,
     CONFIG_NUM_KEY,
     CONTROLLER_SHARD,
     COORDINATORS_KEY,
     KIND_SESSION,
-    MAP_TIME_KEY,
     Incarnation,
     config_key,
     pack_u64,
@@ -163,13 +163,13 @@ class ShardMapMachine(SessionedMachine):
         self._losses.load(engine)
         self._restores.load(engine)
         self._sessions.clear(engine)
-        self._set_map_time(0)
+        self._set_cluster_time(0)
 
     def load(self, engine: StorageEngine) -> None:
         self._reset(engine)
         self._engine = engine
-        row = engine.get(MAP_TIME_KEY)
-        self._set_map_time(0 if row is None else unpack_u64(row))
+        row = engine.get(CLUSTER_TIME_KEY)
+        self._set_cluster_time(0 if row is None else unpack_u64(row))
         row = engine.get(COORDINATORS_KEY)
         if row is not None:
             self._coordinators = {gid: tuple(addresses) for gid, addresses in msgpack.unpackb(row)}
@@ -247,9 +247,9 @@ class ShardMapMachine(SessionedMachine):
     def backup_age_ms(self) -> int | None:
         """The age of the last complete backup, in cluster time; None if there is none."""
         backed_up_ms = self._restores.backed_up_ms
-        return self._map_time_ms - backed_up_ms if backed_up_ms else None
+        return self._cluster_time_ms - backed_up_ms if backed_up_ms else None
 
-    def map_time_at(self, stamp_ms: int) -> int:
+    def cluster_time_at(self, stamp_ms: int) -> int:
         """Convert an entry's timestamp to cluster time. The two differ after a restore."""
         return stamp_ms + self._restores.ahead_ms
 
@@ -286,15 +286,15 @@ class ShardMapMachine(SessionedMachine):
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
         """Advance cluster time by the timestamp of any kind of entry. A tick also drops expired sessions."""
-        self._advance_map_time(view, self.map_time_at(entry.stamp_ms))
+        self._store_cluster_time(view, self.cluster_time_at(entry.stamp_ms))
         if entry.kind == EntryKind.TICK:
             self._sessions.sweep(view, [(_SESSION_PREFIX, prefix_end(_SESSION_PREFIX))], self._horizon_ms)
 
-    def _advance_map_time(self, view: Overlay, map_time_ms: int) -> None:
-        if map_time_ms > self._map_time_ms:
-            self._set_map_time(map_time_ms)
-            view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
-            self._last_leaves.end_if_timed_out(view, map_time_ms)
+    def _store_cluster_time(self, view: Overlay, cluster_time_ms: int) -> None:
+        if cluster_time_ms > self._cluster_time_ms:
+            self._set_cluster_time(cluster_time_ms)
+            view.put(CLUSTER_TIME_KEY, pack_u64(cluster_time_ms))
+            self._last_leaves.end_if_timed_out(view, cluster_time_ms)
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
@@ -366,7 +366,7 @@ class ShardMapMachine(SessionedMachine):
         changes_map = groups.keys() != latest.groups.keys()
         if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
             return [BUSY, "the shard map can't be changed now"]
-        self.nodes.write(view, decoded, self._map_time_ms)
+        self.nodes.write(view, decoded, self._cluster_time_ms)
         for group in decoded.dropped_groups if self.level >= DELETED_GROUPS_LEVEL else ():
             self._directory.unpublish(view, group.role, group.gid)
         if changes_map:
@@ -376,7 +376,7 @@ class ShardMapMachine(SessionedMachine):
     def _update_permits(self, view: Overlay, command: UpdatePermits) -> Result:
         if not self.is_current(command.revision, self.config_num):
             return [BUSY, "the node table has changed"]
-        self.nodes.write_permits(view, unpack(PermitChange, command.change), self._map_time_ms)
+        self.nodes.write_permits(view, unpack(PermitChange, command.change), self._cluster_time_ms)
         return [OK, self.nodes.table.revision]
 
     def is_current(self, revision: int, config_num: int) -> bool:
@@ -392,7 +392,7 @@ class ShardMapMachine(SessionedMachine):
             return [DRAIN_OVER]
         if outcome[CODE] != LAST_GROUP:
             return outcome
-        return [OK, self._last_leaves.begin(view, tuple(sorted(command.gids)), self._map_time_ms)]
+        return [OK, self._last_leaves.begin(view, tuple(sorted(command.gids)), self._cluster_time_ms)]
 
     def _cancel_last_leave(self, view: Overlay, command: CancelLastLeave) -> Result:
         self._last_leaves.end(view, command.leave_num)
@@ -401,16 +401,16 @@ class ShardMapMachine(SessionedMachine):
     def _begin_restore(self, view: Overlay, command: RestoreBegin) -> Result:
         if self._latest is None or not self._latest.groups:
             return bad_request("the cluster has no groups to restore into; add them with Join first")
-        return self._restores.begin(view, command.backup_id, command.floor_ms, self._map_time_ms)
+        return self._restores.begin(view, command.backup_id, command.floor_ms, self._cluster_time_ms)
 
     def _end_restore(self, view: Overlay, command: RestoreEnd) -> Result:
-        stamp_ms = self._map_time_ms - self._restores.ahead_ms
-        result = self._restores.end(view, command.restore, command.is_complete, self._map_time_ms)
-        self._advance_map_time(view, self.map_time_at(stamp_ms))
+        stamp_ms = self._cluster_time_ms - self._restores.ahead_ms
+        result = self._restores.end(view, command.restore, command.is_complete, self._cluster_time_ms)
+        self._store_cluster_time(view, self.cluster_time_at(stamp_ms))
         return result
 
     def _record_backup(self, view: Overlay, command: RecordBackup) -> Result:
-        return self._restores.backed_up(view, min(command.map_time_ms, self._map_time_ms))
+        return self._restores.backed_up(view, min(command.cluster_time_ms, self._cluster_time_ms))
 
     def _register(self, view: Overlay, command: RegisterCoordinators) -> Result:
         """Once the group has sent `SetGroupAddresses`, this command can only come from an earlier leader."""
@@ -470,13 +470,13 @@ class ShardMapMachine(SessionedMachine):
         unknown = next((gid for gid in gids if not self._ever_existed(role, gid)), None)
         if unknown is not None:
             return [NO_SUCH_GROUP, unknown]
-        map_time_ms = max(1, self._map_time_ms)
+        cluster_time_ms = max(1, self._cluster_time_ms)
         if role == "coordinator":
-            self._losses.record_coordinators(view, gids, map_time_ms)
+            self._losses.record_coordinators(view, gids, cluster_time_ms)
             self._coordinators = {gid: at for gid, at in self._coordinators.items() if gid not in gids}
             view.put(COORDINATORS_KEY, msgpack.packb(list(self._coordinators.items())))
             self._allow_bootstrap(view, role, gids)
-            self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
+            self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._cluster_time_ms)
             return [OK, latest.num]
         if latest.num != command.config_num:
             return bad_request("the shard map changed after the lost shards were determined; try again")
@@ -489,8 +489,8 @@ class ShardMapMachine(SessionedMachine):
         config = ShardMap(latest.num + 1, latest.owners, groups)
         if len(groups) < len(latest.groups):
             config = _rebalanced(latest, groups)
-        self._losses.record(view, config.num, Loss(map_time_ms, gids, shards, kept))
-        self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
+        self._losses.record(view, config.num, Loss(cluster_time_ms, gids, shards, kept))
+        self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._cluster_time_ms)
         self._save_config(view, config)
         self._allow_bootstrap(view, role, gids)
         return [OK, config.num]
@@ -515,7 +515,7 @@ class ShardMapMachine(SessionedMachine):
         outcome = _leave(latest, command)
         if isinstance(outcome, ShardMap) or outcome[CODE] != LAST_GROUP:
             return outcome
-        return ShardMap(latest.num + 1, (NO_GROUP,) * latest.shards, {}, max(1, self._map_time_ms))
+        return ShardMap(latest.num + 1, (NO_GROUP,) * latest.shards, {}, max(1, self._cluster_time_ms))
 
     def _save_config(self, view: Overlay, config: ShardMap) -> None:
         self._last_leaves.end(view)
@@ -530,7 +530,7 @@ class ShardMapMachine(SessionedMachine):
         view.put(CONFIG_NUM_KEY, pack_u64(config.num))
         self._latest = config
         self._cache_config(config)
-        self.nodes.follow_map(view, config, self._map_time_ms)
+        self.nodes.follow_map(view, config, self._cluster_time_ms)
 
     def _cache_config(self, config: ShardMap) -> None:
         self._recent[config.num] = config

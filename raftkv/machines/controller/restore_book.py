@@ -36,11 +36,11 @@ class RestoreBook:
             latest, self.ahead_ms, self.backed_up_ms = msgpack.unpackb(row)
             self.latest = Restore(*latest)
 
-    def begin(self, view: Overlay, backup_id: bytes, floor_ms: int, map_time_ms: int) -> Result:
+    def begin(self, view: Overlay, backup_id: bytes, floor_ms: int, cluster_time_ms: int) -> Result:
         """Start to restore a backup, unless its restore is already in progress. Return [0, the restore's number]."""
         latest = self.latest
         if not latest.is_on:
-            floor_ms = min(max(floor_ms, map_time_ms + SESSION_LIFETIME_MS), FLOOR_MS_MAX)
+            floor_ms = min(max(floor_ms, cluster_time_ms + SESSION_LIFETIME_MS), FLOOR_MS_MAX)
             self._save(view, Restore(latest.number + 1, backup_id, b"", floor_ms, latest.completed))
         elif latest.backup_id != backup_id:
             return bad_request(
@@ -54,19 +54,19 @@ class RestoreBook:
         self._save(view, self.latest._replace(mark=command.mark))
         return [OK, command.restore]
 
-    def end(self, view: Overlay, number: int, is_complete: bool, map_time_ms: int) -> Result:
+    def end(self, view: Overlay, number: int, is_complete: bool, cluster_time_ms: int) -> Result:
         """Complete or cancel a restore if it is in progress. Return [0, the number of the last complete restore]."""
         if self._is_in_progress(number):
             latest = self.latest._replace(backup_id=b"", mark=b"")
             if is_complete:
                 latest = latest._replace(completed=number)
-                self.ahead_ms += max(0, latest.floor_ms - map_time_ms)
+                self.ahead_ms += max(0, latest.floor_ms - cluster_time_ms)
                 self.backed_up_ms = 0
             self._save(view, latest)
         return [OK, self.latest.completed]
 
-    def backed_up(self, view: Overlay, map_time_ms: int) -> Result:
-        self.backed_up_ms = max(self.backed_up_ms, map_time_ms)
+    def backed_up(self, view: Overlay, cluster_time_ms: int) -> Result:
+        self.backed_up_ms = max(self.backed_up_ms, cluster_time_ms)
         self._save(view, self.latest)
         return [OK, self.backed_up_ms]
 

@@ -52,7 +52,7 @@ class Configs:
         return self._apply(view, command.encoded_map, NO_LOSS)
 
     def apply_with_loss(self, view: Overlay, command: ApplyConfigWithLoss) -> Result:
-        loss = Loss(command.map_time_ms, command.gids, command.shards, command.kept)
+        loss = Loss(command.cluster_time_ms, command.gids, command.shards, command.kept)
         return self._apply(view, command.encoded_map, loss)
 
     def _apply(self, view: Overlay, encoded_map: bytes, loss: Loss) -> Result:
@@ -78,14 +78,14 @@ class Configs:
         elif loss.gids:
             self._discard(view, lost)
             kept = [number for number, gid in loss.kept if gid == shards.gid]
-            self._exports.on_destinations_lost(view, loss.gids, kept, revision_after(loss.map_time_ms))
+            self._exports.on_destinations_lost(view, loss.gids, kept, revision_after(loss.cluster_time_ms))
             self._participants.seal_votes(view, [shards.serving[number] for number in kept if number in shards.serving])
             self._imports.on_sources_lost(view, loss.gids)
         for number in shards.apply_config(view, config, encoded_map, loss):
             floor_ms = shards.floor_ms
             revision = revision_after(floor_ms) if shards.level >= FENCES_LEVEL else 0
             if number in lost:
-                revision, floor_ms = revision_after(loss.map_time_ms), loss.map_time_ms
+                revision, floor_ms = revision_after(loss.cluster_time_ms), loss.cluster_time_ms
             meta = ShardMeta(ShardState.SERVING, Incarnation(config.num, 0), revision, revision, floor_ms)
             shards.arrive(view, number, ShardEvent.FIRST_ASSIGNED, meta)
         self._imports.on_config(view)

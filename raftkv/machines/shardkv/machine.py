@@ -43,7 +43,7 @@ from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.leveled import on
 from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.results import CAS_MISMATCH, CODE, LOCKED, OK, RETURNED, VERSION_MISMATCH, Result
-from raftkv.machines.rows import MAP_TIME_KEY, pack_u64, prefix_end, unpack_u64
+from raftkv.machines.rows import CLUSTER_TIME_KEY, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shardkv.changes.watch_reads import WatchReads
@@ -191,8 +191,8 @@ class KvMachine(SessionedMachine):
         self.restores.load(engine)
         self.participants.load(engine)
         self._sessions.clear(engine)
-        row = None if engine is None else engine.get(MAP_TIME_KEY)
-        self._set_map_time(0 if row is None else unpack_u64(row))
+        row = None if engine is None else engine.get(CLUSTER_TIME_KEY)
+        self._set_cluster_time(0 if row is None else unpack_u64(row))
 
     def set_level(self, level: int) -> None:
         super().set_level(level)
@@ -297,21 +297,21 @@ class KvMachine(SessionedMachine):
 
     def _advance_cluster_time(self, view: Overlay, command: AdvanceClusterTime) -> Result:
         """Drop the sessions, change lists, explicit locks and outcomes that have expired at the new time."""
-        self._advance_map_time(view, command.map_time_ms)
+        self._store_cluster_time(view, command.cluster_time_ms)
         prefixes = [self._serving[number].session_prefix for number in sorted(self._serving)]
         self._sessions.sweep(view, [(prefix, prefix_end(prefix)) for prefix in prefixes], self._horizon_ms)
-        self.exports.on_cluster_time(view, self._map_time_ms)
+        self.exports.on_cluster_time(view, self._cluster_time_ms)
         self.participants.on_cluster_time(view)
-        return [OK, self._map_time_ms]
+        return [OK, self._cluster_time_ms]
 
-    def _advance_map_time(self, view: Overlay, map_time_ms: int) -> None:
-        if map_time_ms > self._map_time_ms:
-            self._set_map_time(map_time_ms)
-            view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
+    def _store_cluster_time(self, view: Overlay, cluster_time_ms: int) -> None:
+        if cluster_time_ms > self._cluster_time_ms:
+            self._set_cluster_time(cluster_time_ms)
+            view.put(CLUSTER_TIME_KEY, pack_u64(cluster_time_ms))
 
-    def _set_map_time(self, map_time_ms: int) -> None:
-        super()._set_map_time(map_time_ms)
-        self.shards.map_time_ms = map_time_ms
+    def _set_cluster_time(self, cluster_time_ms: int) -> None:
+        super()._set_cluster_time(cluster_time_ms)
+        self.shards.cluster_time_ms = cluster_time_ms
 
     def _stop_serving(self, view: Overlay, command: StopServing) -> Result:
         return self.last_leave.stop_serving(view, command, len(self.exports.change_lists))
@@ -323,9 +323,9 @@ class KvMachine(SessionedMachine):
         """Cluster time advances to the source's: a request that had expired there must not be executed here."""
         result = self.imports.install(view, command)
         if result[RETURNED]:
-            self._advance_map_time(view, command.map_time_ms)
+            self._store_cluster_time(view, command.cluster_time_ms)
             self.participants.arrived(view, self.shards.here[command.shard])
         return result
 
     def _export_list(self, view: Overlay, command: ExportList) -> Result:
-        return self.exports.start_change_list(view, command, self._index, self._map_time_ms)
+        return self.exports.start_change_list(view, command, self._index, self._cluster_time_ms)

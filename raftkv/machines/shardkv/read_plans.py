@@ -347,7 +347,7 @@ class ReadPlanner:
 
     def _add_sweeps(self, plan: ReadPlan, has_sessions: bool, rows: RowSource) -> None:
         shards = [self._serving[number] for number in sorted(self._serving)]
-        horizon = pack_u64(max(0, self._shards.map_time_ms - OUTCOME_LIFETIME_MS))
+        horizon = pack_u64(max(0, self._shards.cluster_time_ms - OUTCOME_LIFETIME_MS))
         outcomes = [(shard.prefix + KIND_OUTCOME, shard.prefix + KIND_OUTCOME + horizon) for shard in shards]
         scans = [_sweep(outcomes, rows.get(OUTCOME_CURSOR_KEY), sweeps.SWEEP_ROWS_MAX)]
         if has_sessions:

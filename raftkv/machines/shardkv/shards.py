@@ -171,7 +171,7 @@ class Shards:
         self.journals = Journals(self)
         self.changes = 0
         self.level = 0
-        self.map_time_ms = 0
+        self.cluster_time_ms = 0
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:

@@ -46,7 +46,7 @@ class ConfigReply(NamedTuple):
     """
 
     encoded_map: bytes
-    map_time_ms: Number
+    cluster_time_ms: Number
     last_ended_leave: Number
     coordinators: Mapping[Gid, tuple[str, ...]]
     level: ClusterVersion

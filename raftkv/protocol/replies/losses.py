@@ -23,7 +23,7 @@ class Loss(NamedTuple):
     gid] of each shard that group `gid` had frozen for a lost one, and that it has to serve again: nobody else has it.
     """
 
-    map_time_ms: Number
+    cluster_time_ms: Number
     gids: list[Gid]
     shards: list[ShardNumber]
     kept: list[tuple[ShardNumber, Gid]]
@@ -58,5 +58,5 @@ def encode_losses(losses: Losses) -> list[object]:
     return [losses.loss, list(losses.groups.items()), list(losses.coordinators.items())]
 
 
-def loss_from_wire(map_time_ms: int, gids: list[int], shards: list[int], kept: list[list[int]]) -> Loss:
-    return Loss(map_time_ms, gids, shards, [(shard, gid) for shard, gid in kept])
+def loss_from_wire(cluster_time_ms: int, gids: list[int], shards: list[int], kept: list[list[int]]) -> Loss:
+    return Loss(cluster_time_ms, gids, shards, [(shard, gid) for shard, gid in kept])

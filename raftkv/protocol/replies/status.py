@@ -76,7 +76,7 @@ class RoleStatus(TypedDict):
     """The fields that every role reports. `map_time_ms` is the cluster time."""
 
     config_num: int
-    map_time_ms: int
+    cluster_time_ms: int
     shards: list[tuple[int, str]]  # (shard, state); empty except in a shardkv group
 
 

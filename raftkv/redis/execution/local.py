@@ -119,8 +119,8 @@ class LocalStore:
         return self.role is not None and self.role.replica.is_leader
 
     @property
-    def map_time_ms(self) -> int:
-        return 0 if self.role is None else self.role.map_time_ms
+    def cluster_time_ms(self) -> int:
+        return 0 if self.role is None else self.role.cluster_time_ms
 
     @property
     def has_write_runs(self) -> bool:
@@ -394,7 +394,7 @@ class LocalStore:
             part_of(parts, shard_of(key, shards)).reads.append((key, found.version))
         for key, item in changes.items():
             part_of(parts, shard_of(key, shards)).writes.append((key, item_to_wire(item)))
-        txid = make_txid(self._role.map_time_ms, self._rng.getrandbits(64).to_bytes(8))
+        txid = make_txid(self._role.cluster_time_ms, self._rng.getrandbits(64).to_bytes(8))
         command = TxnCommit(txid, [parts[shard] for shard in sorted(parts)])
         refusal = refuse(command, self.machine.shard_count, self.machine.level)
         if refusal is not None:
@@ -419,7 +419,7 @@ class LocalStore:
             self.submit(Set(shard, key, item.value, item.ttl_ms, item.expires_ms), deliver, token)
             return
         self._seq = seq = self._seq + 1
-        header = shard, self._client_id, seq, seq, self._role.map_time_ms
+        header = shard, self._client_id, seq, seq, self._role.cluster_time_ms
         command: KeyWrite
         if item is None:
             command = Delete(*header, key) if version is None else DeleteIf(*header, key, version)

@@ -54,7 +54,7 @@ class OperationStore:
         local, key = self._local, batch.first.keys[0]
         shard = local.shard_here(key) if local.leads else -1
         is_direct = shard >= 0 and not local.has_lock_waiters(shard, key)
-        command = self._collections.begin(shard, key, encoded, local.map_time_ms) if is_direct else None
+        command = self._collections.begin(shard, key, encoded, local.cluster_time_ms) if is_direct else None
         if command is None:
             self._forward(batch, jobs)
         else:

@@ -59,7 +59,7 @@ REFUSALS = {
 
 def cluster_time_ms(cluster: Cluster) -> int:
     daemons = [process.daemon for process in cluster.groups[0].processes if process.started]
-    return max((daemon.machine.map_time_ms for daemon in daemons if daemon is not None), default=0)
+    return max((daemon.machine.cluster_time_ms for daemon in daemons if daemon is not None), default=0)
 
 
 async def ask(pool: Pool, address: str, request: Request, is_relayed: bool) -> Any:

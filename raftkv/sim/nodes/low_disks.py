@@ -143,7 +143,7 @@ class _Jobs:
         collections, key = Collections(kv), self._key("jobs", 0)
         await kv.shard_count()
         pop = ops.encode_operations([[ops.LIST_POP, ops.LEFT, 1]])
-        command = collections.begin(0, key, pop, kv._cluster.router.map_time_ms)
+        command = collections.begin(0, key, pop, kv._cluster.router.cluster_time_ms)
         assert command is not None
         first = await collections.retry(command)
         self.leave_free(self._cluster.machines, NO_STRINGS_MIB)

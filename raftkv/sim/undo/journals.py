@@ -107,7 +107,7 @@ class JournalOracle:
     def after_turn(self, process: DaemonProcess) -> None:
         assert process.daemon is not None and process.daemon.replica is not None
         if isinstance(machine := process.daemon.machine, ShardMapMachine):
-            self._cluster_ms = max(self._cluster_ms, machine.map_time_ms)
+            self._cluster_ms = max(self._cluster_ms, machine.cluster_time_ms)
         elif isinstance(machine, ObservedKvMachine):
             logged = self._logged[machine.gid]
             while len(logged) <= process.daemon.replica.raft.last_index:

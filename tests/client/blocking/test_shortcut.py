@@ -323,7 +323,7 @@ def test_a_busy_server_gets_a_pause(kv: SyncRaftKV, leader: FakeServer, monkeypa
 
 def test_an_expired_write_gets_a_new_stamp(served: Served, kv: SyncRaftKV, leader: FakeServer) -> None:
     leader.rules.append(first(1, refusing(errors.Expired("too old"))))
-    served.cluster.map_time_ms = 2_000
+    served.cluster.cluster_time_ms = 2_000
     assert kv.append(b"k", b"+") == 2
     assert [asked.command[3:6] for asked in leader.asked(Verb.WRITE)[1:]] == [[2, 2, 1_000], [2, 2, 2_000]]
 
@@ -653,7 +653,7 @@ def test_the_timeout_covers_the_whole_exchange(body: bytes) -> None:
 
 def test_get_completes_the_refresh_of_an_old_cache(served: Served, kv: SyncRaftKV, monkeypatch) -> None:
     monkeypatch.setattr(routing, "BLOCKING_REFRESH_S", NEVER_S)
-    monkeypatch.setattr(routing, "MAP_TIME_WAIT_S", NEVER_S)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_WAIT_S", NEVER_S)
     kv.get(b"k")
     cluster, router = served.cluster, kv._kv._cluster.router
     cluster.shard_map = cluster.make_map(cluster.shard_map.num + 1)

@@ -215,7 +215,7 @@ def test_answer_to_a_search_is_discarded_after_a_new_map():
                 await asyncio.sleep(0.01)
             outdated = cluster.read(1, source.requests[0].body)
             cluster.shard_map, cluster.holders = cluster.make_map(3, (2,) * 4), {}
-            await router.renew_map_time(kv._cluster.call("see map 3"))
+            await router.renew_cluster_time(kv._cluster.call("see map 3"))
             source.requests[0].reply(outdated)
             await asyncio.sleep(0.01)
             assert router.cached_route(KEY)[2].gid == 2
@@ -279,7 +279,7 @@ def test_a_search_replaces_an_idle_connection_that_is_half_open():
             cluster.move_all_to(2)
             for server in cluster.groups[2]:
                 server.stop()
-            await kv._cluster.router.renew_map_time(kv._cluster.call("the new map"))
+            await kv._cluster.router.renew_cluster_time(kv._cluster.call("the new map"))
             assert await time_until_served(lambda: kv.get(KEY), 30) < 3
 
     with_cluster(run, WithHistory)

@@ -99,7 +99,7 @@ def test_requests_go_to_the_holder_during_a_migration() -> None:
             cluster.shard_map = cluster.make_map(2, (2, 2, 2, 2))
             cluster.everywhere(2, on_verb(Verb.WRITE, at_owner))
             cluster.everywhere(1, on_verb(Verb.WRITE, at_holder))
-            await kv._cluster.router.renew_map_time(kv._cluster.call("see map 2"))
+            await kv._cluster.router.renew_cluster_time(kv._cluster.call("see map 2"))
             assert await kv.put(key, b"1") == 77
             at_2 = len(cluster.groups[2][0].asked(Verb.WRITE))
             assert await kv.put(key, b"2") == 77
@@ -283,12 +283,12 @@ def timestamps(cluster: FakeCluster) -> list[int]:
 
 
 def test_an_old_cluster_time_is_refreshed_in_the_background(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 0.05)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_OLD_S", 0.05)
 
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             await kv.put(b"k", b"1")
-            cluster.map_time_ms = 2_000
+            cluster.cluster_time_ms = 2_000
             await asyncio.sleep(0.06)
             await kv.put(b"k", b"2")
             await asyncio.sleep(0.02)
@@ -300,18 +300,18 @@ def test_an_old_cluster_time_is_refreshed_in_the_background(monkeypatch: pytest.
 
 
 def test_a_stale_cluster_time_is_refreshed_before_the_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 0.02)
-    monkeypatch.setattr(routing, "MAP_TIME_STALE_S", 0.05)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_OLD_S", 0.02)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_STALE_S", 0.05)
 
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             await kv.put(b"k", b"1")
-            cluster.map_time_ms = 2_000
+            cluster.cluster_time_ms = 2_000
             await asyncio.sleep(0.06)
             await asyncio.gather(*(kv.put(b"k", b"%d" % n) for n in range(10)))
             assert set(timestamps(cluster)[1:]) == {2_000}
             assert len(cluster.asked(Verb.CONFIG)) <= 4
-            cluster.map_time_ms = 500  # from a lagging controller: time never goes back
+            cluster.cluster_time_ms = 500  # from a lagging controller: time never goes back
             await asyncio.sleep(0.06)
             await kv.put(b"k", b"3")
             assert timestamps(cluster)[-1] == 2_000
@@ -320,9 +320,9 @@ def test_a_stale_cluster_time_is_refreshed_before_the_write(monkeypatch: pytest.
 
 
 def test_writes_continue_without_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 0.02)
-    monkeypatch.setattr(routing, "MAP_TIME_STALE_S", 0.05)
-    monkeypatch.setattr(routing, "MAP_TIME_WAIT_S", 0.1)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_OLD_S", 0.02)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_STALE_S", 0.05)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_WAIT_S", 0.1)
 
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster, timeout_s=2) as kv:
@@ -333,7 +333,7 @@ def test_writes_continue_without_controllers(monkeypatch: pytest.MonkeyPatch) ->
             started = now()
             for n in range(5):
                 await kv.put(b"k", b"%d" % n)
-            assert now() - started == about(routing.MAP_TIME_WAIT_S)  # only the first write waits
+            assert now() - started == about(routing.CLUSTER_TIME_WAIT_S)  # only the first write waits
 
     with_cluster(run)
 
@@ -467,13 +467,13 @@ def test_a_client_with_a_short_timeout_forgets_a_holder_that_is_gone(fetches_oft
         cluster.everywhere(2, on_verb(Verb.READ, drop))
         async with client(cluster, 0.1) as kv:
             started, timeouts = now(), 0
-            while now() - started < 2 * routing.MAP_TIME_OLD_S:
+            while now() - started < 2 * routing.CLUSTER_TIME_OLD_S:
                 with suppress(Timeout):
                     assert await kv.get(key) is None
                     break
                 timeouts += 1
                 if fetches_often:
-                    await kv._cluster.router.renew_map_time(kv._cluster.call("fetch the map"))
+                    await kv._cluster.router.renew_cluster_time(kv._cluster.call("fetch the map"))
         assert timeouts > 0 and now() - started < 1
 
     with_cluster(run)
@@ -490,7 +490,7 @@ def test_follower_reads_stay_with_a_holder_that_answers():
             cluster.everywhere(1, drop)
             asked_before = sum(len(server.asked(Verb.READ)) for server in cluster.groups[1])
             for _ in range(20):
-                await asyncio.sleep(routing.MAP_TIME_OLD_S / 4)
+                await asyncio.sleep(routing.CLUSTER_TIME_OLD_S / 4)
                 assert await kv.get(key) is None
         assert sum(len(server.asked(Verb.READ)) for server in cluster.groups[1]) == asked_before
 
@@ -524,7 +524,7 @@ def test_a_newer_map_overrides_a_search_in_earlier_maps() -> None:
             while not held:
                 await asyncio.sleep(0.005)
             cluster.shard_map = latest
-            await kv._cluster.router.renew_map_time(kv._cluster.call("see map 3"))
+            await kv._cluster.router.renew_cluster_time(kv._cluster.call("see map 3"))
             held[0].reply(cluster.config(old))
             assert await write == 1
 

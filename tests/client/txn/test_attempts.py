@@ -228,7 +228,7 @@ def test_what_its_body_raises_aborts_it() -> None:
     with_txn_cluster(run)
 
 
-def test_an_old_map_time_is_renewed_once() -> None:
+def test_an_old_cluster_time_is_renewed_once() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             await kv.get(A)
@@ -240,7 +240,7 @@ def test_an_old_map_time_is_renewed_once() -> None:
                 await txn.put(A, b"1")
 
             await kv.run_transaction(body)
-            assert [txid_ms(txid) == cluster.map_time_ms for txid in txids] == [False, True]
+            assert [txid_ms(txid) == cluster.cluster_time_ms for txid in txids] == [False, True]
 
             async def ever_older(txn: Transaction) -> None:
                 txids.append(txn.txid)
@@ -276,11 +276,11 @@ def test_the_status_of_every_kind() -> None:
                         await lost.put(C if far else B, b"1")
                         await kv.put(A, b"2")
                 assert await kv.txn_status(lost.txid) is TxnStatus.ABORTED
-            begun = make_txid(cluster.map_time_ms, b"rrandom8")
+            begun = make_txid(cluster.cluster_time_ms, b"rrandom8")
             cluster.records.run_one([BEGIN, begun, bytes(16), [0]])
             assert await kv.txn_status(begun) is TxnStatus.PENDING
             assert await kv.txn_status(make_txid(1_000, b"rrandom8")) is TxnStatus.EXPIRED
-            assert await kv.txn_status(make_txid(cluster.map_time_ms, b"nobody's")) is TxnStatus.UNKNOWN
+            assert await kv.txn_status(make_txid(cluster.cluster_time_ms, b"nobody's")) is TxnStatus.UNKNOWN
             for bad in (b"", b"short", b"\xff" * 16, "0" * 16):
                 with pytest.raises(BadRequest, match="a transaction id must be 16 bytes"):
                     await kv.txn_status(bad)  # type: ignore[arg-type]
@@ -316,7 +316,7 @@ def test_without_coordinators_nothing_is_resolved() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
             with pytest.raises(Unavailable, match="no coordinator is registered"):
-                await kv.resolve_txn(make_txid(cluster.map_time_ms, b"rrandom8"))
+                await kv.resolve_txn(make_txid(cluster.cluster_time_ms, b"rrandom8"))
 
     with_txn_cluster(run, with_coordinators=False)
 
@@ -327,7 +327,7 @@ def test_without_coordinators_the_shards_are_asked() -> None:
             async with kv.transaction() as txn:
                 await txn.put(C, b"1")
             assert await kv.txn_status(txn.txid) is TxnStatus.COMMITTED
-            aborted = make_txid(cluster.map_time_ms, b"rrandom8")
+            aborted = make_txid(cluster.cluster_time_ms, b"rrandom8")
             cluster.machines[1].run_one([TXN_DECIDE, aborted, False, [2]])
             assert await kv.txn_status(aborted) is TxnStatus.ABORTED
             asked = [request.body for request in cluster.asked(Verb.READ) if request.body[2] == ReadOp.OUTCOME]
@@ -347,7 +347,7 @@ def test_a_commit_that_one_shard_shows_is_known_though_others_are_silent() -> No
             assert await kv.txn_status(txn.txid) is TxnStatus.COMMITTED
             assert asyncio.get_running_loop().time() - began_s < 0.1
             with pytest.raises(Timeout, match="outcome of a transaction in shard 0"):
-                await kv.txn_status(make_txid(cluster.map_time_ms, b"rrandom8"))
+                await kv.txn_status(make_txid(cluster.cluster_time_ms, b"rrandom8"))
 
     with_txn_cluster(run, with_coordinators=False)
 
@@ -364,7 +364,7 @@ def test_replies_that_make_no_sense() -> None:
         async with client(cluster) as kv:
             while replies:
                 with pytest.raises(errors.ServerError, match="invalid reply to"):
-                    await kv.txn_status(make_txid(cluster.map_time_ms, b"rrandom8"))
+                    await kv.txn_status(make_txid(cluster.cluster_time_ms, b"rrandom8"))
 
     with_txn_cluster(run)
 
@@ -372,7 +372,7 @@ def test_replies_that_make_no_sense() -> None:
 def test_coordinators_that_moved_are_found() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:
-            txid = make_txid(cluster.map_time_ms, b"rrandom8")
+            txid = make_txid(cluster.cluster_time_ms, b"rrandom8")
             assert await kv.txn_status(txid) is TxnStatus.UNKNOWN
             for server in cluster.coordinators:
                 server.stop()
@@ -390,7 +390,7 @@ def test_status_follows_a_redirect_to_a_new_coordinator(monkeypatch: pytest.Monk
         followers = [server.address for server in cluster.coordinators[1:]]
         monkeypatch.setattr(cluster, "coordinator_groups", lambda: [[COORDINATORS, followers]])
         async with client(cluster) as kv:
-            assert await kv.txn_status(make_txid(cluster.map_time_ms, b"rrandom8")) is TxnStatus.UNKNOWN
+            assert await kv.txn_status(make_txid(cluster.cluster_time_ms, b"rrandom8")) is TxnStatus.UNKNOWN
 
     with_txn_cluster(run)
 
@@ -412,7 +412,7 @@ def test_resolving_says_that_it_is_safe_to_ask_again() -> None:
             kv._cluster.timeout_s = 0.5
             cluster.everywhere(COORDINATORS, drop)
             with pytest.raises(Timeout, match="it is safe to retry") as told:
-                await kv.resolve_txn(make_txid(cluster.map_time_ms, b"rrandom8"))
+                await kv.resolve_txn(make_txid(cluster.cluster_time_ms, b"rrandom8"))
             assert "before retrying" not in str(told.value)
 
     with_txn_cluster(run)

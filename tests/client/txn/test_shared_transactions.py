@@ -104,7 +104,7 @@ def test_pending_calls_fail_and_leave_the_outcome_alone(end):
         holder, txn = await kv.transaction().begin(), await kv.transaction().begin()
         await holder.lock(C)
         cluster.tick(5_000)
-        await kv._cluster.router.renew_map_time(kv._cluster.call("cluster time"))
+        await kv._cluster.router.renew_cluster_time(kv._cluster.call("cluster time"))
         await txn.put(A, b"1")
         waiting = asyncio.create_task(txn.lock(C))
         await asyncio.sleep(0.1)

@@ -168,7 +168,7 @@ def test_an_absent_key_that_came_and_went_is_a_conflict() -> None:
 def test_a_check_waits_for_who_has_prepared() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster, timeout_s=1.0) as kv:
-            other = make_txid(cluster.map_time_ms, b"prepared")
+            other = make_txid(cluster.cluster_time_ms, b"prepared")
 
             async def read(prepare: bool) -> None:
                 async with kv.transaction() as txn:
@@ -352,7 +352,7 @@ def test_a_lock_is_waited_for() -> None:
                 await late.lock(A)
             assert caught.value.txn == first_txn.txid
             assert late.phase is TxnPhase.OPEN  # it may try again
-            kv._cluster.router._map_time_ms += 1
+            kv._cluster.router._cluster_time_ms += 1
             second = await kv.transaction().begin()
             waiting = asyncio.get_running_loop().create_task(second.lock(A))
             await asyncio.sleep(0.05)
@@ -374,7 +374,7 @@ def test_an_older_one_wounds_and_the_victim_is_told(monkeypatch: pytest.MonkeyPa
         async with client(cluster) as kv:
             older = await kv.transaction().begin()
             await older.lock(key_at(3))
-            kv._cluster.router._map_time_ms += 1
+            kv._cluster.router._cluster_time_ms += 1
             quiet, beating = await kv.transaction().begin(), await kv.transaction().begin()
             await quiet.lock(A)
             await beating.lock(B, C)
@@ -401,7 +401,7 @@ def test_a_wounded_transaction_can_not_commit_and_lets_go_of_its_other_locks() -
         async with client(cluster) as kv:
             older = await kv.transaction().begin()
             await older.lock(key_at(3))
-            kv._cluster.router._map_time_ms += 1
+            kv._cluster.router._cluster_time_ms += 1
             with pytest.raises(Aborted):
                 async with kv.transaction() as txn:
                     await txn.lock(A, B)
@@ -422,7 +422,7 @@ def test_whoever_waits_is_told_that_it_lost_another_lock() -> None:
             older = await kv.transaction().begin()
             await older.lock(A)
             cluster.tick(1)
-            await other._cluster.router.renew_map_time(other._cluster.call("cluster time"))
+            await other._cluster.router.renew_cluster_time(other._cluster.call("cluster time"))
             younger = await other.transaction().begin()
             await younger.lock(B)
             waiting = asyncio.create_task(younger.lock(A))
@@ -438,7 +438,7 @@ def test_whoever_waits_is_told_that_it_lost_another_lock() -> None:
     with_txn_cluster(run)
 
 
-def test_age_counts_from_the_first_lock_by_a_fresh_map_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_age_counts_from_the_first_lock_by_a_fresh_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who has known the map time for long takes no lock from whoever locked since."""
     monkeypatch.setattr(transactions, "AGE_STEP_S", 0.05)
 
@@ -460,7 +460,7 @@ def test_age_counts_from_the_first_lock_by_a_fresh_map_time(monkeypatch: pytest.
     with_txn_cluster(run)
 
 
-def test_the_heartbeat_keeps_locks_while_map_time_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_heartbeat_keeps_locks_while_cluster_time_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locking, "BEAT_S", 0.02)
 
     async def run(cluster: TxnCluster) -> None:

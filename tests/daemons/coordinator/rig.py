@@ -226,7 +226,7 @@ class TxnClient:
         return self.clerk.do(work, within_s)
 
     def txid(self, age_ms: int = 0) -> bytes:
-        return make_txid(self.rig.controllers_machine().map_time_ms - age_ms, self.rng.randbytes(8))
+        return make_txid(self.rig.controllers_machine().cluster_time_ms - age_ms, self.rng.randbytes(8))
 
     async def coordinate(self, body: list[Any]) -> Any:
         """Send a request to the coordinators, trying each replica once."""

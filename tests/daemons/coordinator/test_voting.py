@@ -405,7 +405,7 @@ def short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (participants, coordinator):
         monkeypatch.setattr(module, "OUTCOME_LIFETIME_MS", 2_000)
     for module in (map_follower, term):
-        monkeypatch.setattr(module, "MAP_TIME_STEP_MS", 1_000)
+        monkeypatch.setattr(module, "CLUSTER_TIME_STEP_MS", 1_000)
     monkeypatch.setattr(safe_point, "ROUND_S", 0.5)
     monkeypatch.setattr(sweeps, "SWEEP_ROWS_MAX", 4)
 

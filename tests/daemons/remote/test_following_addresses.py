@@ -138,7 +138,7 @@ def test_a_group_and_a_client_go_on_when_all_controllers_have_moved() -> None:
 
 @pytest.mark.long
 def test_clients_that_never_write_follow_the_controllers(monkeypatch) -> None:
-    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 1.0)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_OLD_S", 1.0)
     monkeypatch.setattr(pins, "PIN_RENEWAL_S", 1.0)
     with Rig(3, 2, controllers=3) as rig:
         writer, reader, watcher, snapshotter = (rig.clerk() for _ in range(4))
@@ -175,8 +175,8 @@ def test_clients_that_never_write_follow_the_controllers(monkeypatch) -> None:
 
 def test_refresh_that_was_suspended_does_not_supply_the_cluster_time(monkeypatch) -> None:
     """A blocking client's event loop stops between calls, like this paused process."""
-    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 1.0)
-    monkeypatch.setattr(routing, "MAP_TIME_STALE_S", 4.0)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_OLD_S", 1.0)
+    monkeypatch.setattr(routing, "CLUSTER_TIME_STALE_S", 4.0)
     with Rig(1, 1) as rig:
         clerk = rig.clerk()
         clerk.do(clerk.kv.get(b"k"))

@@ -40,7 +40,7 @@ async def contents(reader, **options):
 
 
 async def refresh_map(cluster):
-    await cluster.router.renew_map_time(cluster.call("refresh"))
+    await cluster.router.renew_cluster_time(cluster.call("refresh"))
 
 
 def readers_at(rig):

@@ -18,11 +18,11 @@ def test_records_outlast_their_retention_time_by_more_than_cluster_time_can_lag(
     machine.shards.serving = {0: Mock(rules=[Mock(prefix=b"", keep_ms=keep_ms, oldest_ms=0, size_bytes=1)])}
 
     async def scenario():
-        view.term.map_time_ms = keep_ms + margin_ms
+        view.term.cluster_time_ms = keep_ms + margin_ms
         trimming = asyncio.ensure_future(journals.trim_journals(machine, Mock(), view))
         await asyncio.sleep(1.5 * journals.ROUND_GAP_S)
         assert not submit.called
-        view.term.map_time_ms += margin_ms
+        view.term.cluster_time_ms += margin_ms
         await asyncio.sleep(journals.ROUND_GAP_S)
         trimming.cancel()
         assert submit.call_args.args[1].cluster_ms == keep_ms + margin_ms

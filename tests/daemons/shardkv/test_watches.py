@@ -141,7 +141,7 @@ def test_progress_waits_only_for_prepared_transactions_on_watched_keys() -> None
             rig.watch(key=KEYS[1]),
             rig.watch(KEY, timeout_s=2.0),
         )
-        raw, txid = Raw(rig.admin, rig.leader()), make_txid(rig.admin.kv._cluster.router.map_time_ms, bytes(8))
+        raw, txid = Raw(rig.admin, rig.leader()), make_txid(rig.admin.kv._cluster.router.cluster_time_ms, bytes(8))
 
         def send(*command: Any) -> None:
             assert rig.admin.do(raw.request(Verb.TXN, [1, msgpack.packb(command)]))[0] == 0
@@ -233,7 +233,7 @@ def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick(
         leader, watcher = rig.leader(), rig.watch(KEY)
         lose_history(leader)
         watcher.catch_up()
-        txid = make_txid(rig.admin.kv._cluster.router.map_time_ms, bytes(8))
+        txid = make_txid(rig.admin.kv._cluster.router.cluster_time_ms, bytes(8))
         prepare = msgpack.packb([TXN_PREPARE, txid, 7, 1, [[0, [], [[KEY, b"in doubt"]]]]])
         rig.admin.do(Raw(rig.admin, leader).request(Verb.TXN, [1, prepare]))
         channel = watcher.kv._cluster.pool.ready(watcher.clerk.address_of(leader))

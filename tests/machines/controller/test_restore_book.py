@@ -19,7 +19,7 @@ def test_the_shard_map_cannot_change_during_a_restore() -> None:
     assert controllers.send(op.RESTORE_END, 1, False) == [OK, 0]
     assert controllers.send(op.RESTORE_END, 1, True) == [OK, 0]
     assert controllers.join(3) == [OK, 2]
-    assert controllers.machine.map_time_ms == 500
+    assert controllers.machine.cluster_time_ms == 500
 
 
 def test_a_restore_can_be_resumed_only_with_the_same_backup() -> None:
@@ -33,8 +33,8 @@ def test_a_restore_can_be_resumed_only_with_the_same_backup() -> None:
 def test_cluster_time_jumps_when_a_restore_completes_and_continues_from_there() -> None:
     controllers = Restoring()
     assert controllers.send(op.RESTORE_END, 1, True) == controllers.send(op.RESTORE_END, 1, False) == [OK, 1]
-    assert (controllers.machine.map_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS, None)
+    assert (controllers.machine.cluster_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS, None)
     controllers.send(op.BACKED_UP, FLOOR_MS)
     controllers.send(op.BACKED_UP, 1)
     controllers.tick(1_000)
-    assert (controllers.machine.map_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS + 1_000, 1_000)
+    assert (controllers.machine.cluster_time_ms, controllers.machine.backup_age_ms) == (FLOOR_MS + 1_000, 1_000)

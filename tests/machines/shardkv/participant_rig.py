@@ -7,7 +7,7 @@ from typing import Any
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
-from tests.machines.support import Replica, kv_replica, map_time_command, read_key
+from tests.machines.support import Replica, cluster_time_command, kv_replica, read_key
 from tests.wire import TXN_PREPARE
 
 NOW_MS = 10_000_000
@@ -26,7 +26,7 @@ A, B, C = txid_of(1), txid_of(2), txid_of(3)
 
 def group() -> Replica[KvMachine]:
     replica = kv_replica()
-    assert replica.run_one(map_time_command(NOW_MS))[0] == OK
+    assert replica.run_one(cluster_time_command(NOW_MS))[0] == OK
     return replica
 
 

@@ -124,13 +124,13 @@ class World:
         return True
 
     def write(self) -> None:
-        self.client.stamp_ms = self.controllers.machine.map_time_ms
+        self.client.stamp_ms = self.controllers.machine.cluster_time_ms
         key = b"key-%d" % self.rng.randrange(2)
         if self.run(self.client.command(PUT, key, b"v", None)):
             self.live.add(key)
 
     def delete(self) -> None:
-        self.client.stamp_ms = self.controllers.machine.map_time_ms
+        self.client.stamp_ms = self.controllers.machine.cluster_time_ms
         key = b"key-%d" % self.rng.randrange(2)
         if self.run(self.client.command(DELETE, key)):
             self.live.discard(key)

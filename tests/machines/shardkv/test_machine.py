@@ -329,13 +329,13 @@ def test_a_shard_without_owner_still_has_a_history() -> None:
 # ---- the system's commands, decoding
 
 
-def test_map_time_never_goes_back() -> None:
+def test_cluster_time_never_goes_back() -> None:
     replica = kv_replica()
     assert replica.run_one([MAP_TIME, 500]) == [0, 500]
     assert replica.run_one([MAP_TIME, 400]) == [0, 500]
-    assert replica.machine.map_time_ms == 500
+    assert replica.machine.cluster_time_ms == 500
     replica.machine.load(replica.engine)
-    assert replica.machine.map_time_ms == 500
+    assert replica.machine.cluster_time_ms == 500
 
 
 def test_clients_may_not_send_the_systems_commands() -> None:

@@ -151,7 +151,7 @@ async def _to_stream(session: Session, call: Call, client: BackupClient, throttl
 
 async def _notify_controllers(session: Session, call: Call, client: BackupClient, instant: Instant) -> None:
     try:
-        await client.backed_up(instant.manifest.map_time_ms)
+        await client.backed_up(instant.manifest.cluster_time_ms)
     except RaftKVError as error:
         noter(session, call)(f"the backup is complete, but the controllers could not be notified: {describe(error)}")
 

@@ -358,7 +358,7 @@ async def _restore_selected(
         check_floor(standing := await client.standing())
         ttls = _ttls(call, contents.manifest, await read_clock(client))
     if selection.shards is not None:
-        await _ask_outcomes(session, call, contents, selection.shards, standing.map_time_ms)
+        await _ask_outcomes(session, call, contents, selection.shards, standing.cluster_time_ms)
     check_found(call, contents)
     _note_requeued(session, call, contents)
     pairs = (selection.renamed(pair) for _, pair in selection.pairs(contents, is_sorted=emit is not None))

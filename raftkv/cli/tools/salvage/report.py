@@ -78,7 +78,7 @@ def _group_object(survivor: Survivor) -> dict[str, Any]:
         "majority": survivor.has_majority,
         "last_index": survivor.applied.index,
         "last_term": survivor.applied.term,
-        "cluster_time_ms": survivor.map_time_ms,
+        "cluster_time_ms": survivor.cluster_time_ms,
         "modified": utc_text(source.modified_ms),
     }
 

@@ -99,8 +99,8 @@ class Transactions:
         self._waits = waits
         self._advisory = advisory
         self._throttle = throttle
-        self._map_time_sent_ms = 0
-        """The last map time that this leader has proposed to the log; see `_log_map_time`."""
+        self._cluster_time_sent_ms = 0
+        """The last map time that this leader has proposed to the log; see `_log_cluster_time`."""
 
     def applied(self) -> None:
         self._waits.applied()
@@ -108,7 +108,7 @@ class Transactions:
 
     def clear(self) -> None:
         """Answer all requests that wait here, because the replica's role has changed or the daemon stops."""
-        self._map_time_sent_ms = 0
+        self._cluster_time_sent_ms = 0
         self.clients.clear()
         self._decisions.flush()
         self._waits.clear()
@@ -135,7 +135,7 @@ class Transactions:
             check_item_counts(cast(WithParts, command).parts)
         # A coordinator's command is exempt, because what the coordinators have accepted must finish.
         if not client.is_coordinator and isinstance(command, (TxnCommit, TxnLock, TxnDecide)):
-            self._view.check_timestamp(txid_ms(command.txid), machine.map_time_ms)
+            self._view.check_timestamp(txid_ms(command.txid), machine.cluster_time_ms)
         if type(command) in machine.above:  # the controllers are upgraded first
             raise Busy(machine.too_early(type(command))[REASON])
         if has_parts:
@@ -153,10 +153,10 @@ class Transactions:
                 self._decisions.flush()
             return
         self._decisions.flush()
-        if type(command) is TxnLock and not self._view.term.map_time_ms:  # it would expire once the time is known
+        if type(command) is TxnLock and not self._view.term.cluster_time_ms:  # it would expire once the time is known
             raise Unavailable("locks need the cluster time, which this leader has not yet received from a controller")
         if isinstance(command, (TxnLock, TxnHeartbeat)):  # their deadline counts from now, not from the logged time
-            self._log_map_time()
+            self._log_cluster_time()
         if type(command) is TxnLock:
             raise_if_refused(machine.participants.refuse_locks(command.shard, command.keys))
             self._lock(Request(client, request_id, raw, command))
@@ -239,19 +239,19 @@ class Transactions:
         if self._advisory.queues and TxnStep in type(command).__mro__:
             self._advisory.release(cast(TxnStep, command).txid)
 
-    def _log_map_time(self) -> None:
+    def _log_cluster_time(self) -> None:
         """Propose the latest map time before a command whose locks are to last for some time from now.
 
         Do nothing if the log has it or this leader has proposed it.
         """
-        map_time_ms = self._view.term.map_time_ms
-        if map_time_ms > max(self._machine.map_time_ms, self._map_time_sent_ms):
-            self._map_time_sent_ms = map_time_ms
-            self._replica.submit(AdvanceClusterTime(map_time_ms).encode(), self._map_time_answered, None)
+        cluster_time_ms = self._view.term.cluster_time_ms
+        if cluster_time_ms > max(self._machine.cluster_time_ms, self._cluster_time_sent_ms):
+            self._cluster_time_sent_ms = cluster_time_ms
+            self._replica.submit(AdvanceClusterTime(cluster_time_ms).encode(), self._cluster_time_answered, None)
 
-    def _map_time_answered(self, _: None, result: Any) -> None:
+    def _cluster_time_answered(self, _: None, result: Any) -> None:
         if isinstance(result, RaftKVError):
-            self._map_time_sent_ms = 0
+            self._cluster_time_sent_ms = 0
 
     # ---- commands that wait for locks
 

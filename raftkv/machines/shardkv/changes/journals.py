@@ -117,7 +117,7 @@ class Journals:
         Return 0 until a new leader has heard from them: group time doesn't show how long the group was down.
         """
         shards, offset_ms = self._shards, self._cluster_offset_ms
-        return 0 if offset_ms is None else max(shards.map_time_ms, shards.time_ms + offset_ms)
+        return 0 if offset_ms is None else max(shards.cluster_time_ms, shards.time_ms + offset_ms)
 
     # ---- recording
 

@@ -25,12 +25,12 @@ HELD_BYTES_MAX: Final = 4 * 1024
 """The maximum size of the locked keys in a result, which the session stores. With more, `Clear` is refused."""
 
 
-def held_keys(locks: ShardLocks, prefix: bytes, spared: bytes, map_time_ms: int) -> list[bytes]:
+def held_keys(locks: ShardLocks, prefix: bytes, spared: bytes, cluster_time_ms: int) -> list[bytes]:
     """Return the locked keys that begin with `prefix`, ascending. `spared` is empty, or a longer prefix to skip."""
     return [
         key
         for key in sorted({*locks.writers, *locks.readers, *locks.explicit})
-        if key.startswith(prefix) and not (spared and key.startswith(spared)) and locks.of_write(key, map_time_ms)
+        if key.startswith(prefix) and not (spared and key.startswith(spared)) and locks.of_write(key, cluster_time_ms)
     ]
 
 

@@ -134,7 +134,7 @@ class Receipts:
         row = view.get(shard.prefix + suffix)
         if row is not None:
             key, undo = msgpack.unpackb(row)
-            if shard.locks.of_write(key, self._shards.map_time_ms) is not None:
+            if shard.locks.of_write(key, self._shards.cluster_time_ms) is not None:
                 return False
             self.requeue(view, shard, key, undo, True)
             view.delete(shard.prefix + suffix)

@@ -42,7 +42,7 @@ def plan_slice(
     low: bytes,
     high: bytes | None,
     rows_max: int,
-    map_time_ms: int,
+    cluster_time_ms: int,
 ) -> Slice:
     """Examine up to `rows_max` keys in [low, high). Expired keys are left to `Purge`, which reports them as expired."""
     locks, is_free = shard.locks, shard.locks.is_free
@@ -59,7 +59,7 @@ def plan_slice(
         is_live = keyspace.is_live(shard, row)
         if not is_free:
             key = key_of(shard, row_key)
-            if locks.of_write(key, map_time_ms) if is_live else locks.of_prepared(key, b""):
+            if locks.of_write(key, cluster_time_ms) if is_live else locks.of_prepared(key, b""):
                 locked.add(key)
                 continue
         if is_live:

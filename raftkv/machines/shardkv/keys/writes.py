@@ -96,14 +96,14 @@ class Writes:
     def execute(self, view: Overlay, shard: Shard, command: ShardWrite) -> Result:
         """Execute a command of a session. Refuse it while a transaction has locked its key; the client may retry."""
         if not shard.locks.is_free and isinstance(command, KeyWrite):
-            holder = shard.locks.of_write(command.key, self._shards.map_time_ms)
+            holder = shard.locks.of_write(command.key, self._shards.cluster_time_ms)
             if holder is not None:
                 return [LOCKED, holder]
         return self.handlers[type(command)](view, shard, command)
 
     def execute_set(self, view: Overlay, shard: Shard, put: Set) -> Result:
         if not shard.locks.is_free:
-            holder = shard.locks.of_write(put.key, self._shards.map_time_ms)
+            holder = shard.locks.of_write(put.key, self._shards.cluster_time_ms)
             if holder is not None:
                 return [LOCKED, holder]
         return [OK, self._keyspace.put(view, shard, put.key, put.value, put.ttl_ms, put.expires_ms)]
@@ -111,7 +111,7 @@ class Writes:
     def refuse_step(self, view: Overlay, shard: Shard, step: RunStep) -> Result | None:
         """Return the refusal of a `WriteRun` if the step's key is locked, or isn't at the required version."""
         if not shard.locks.is_free:
-            holder = shard.locks.of_write(step.key, self._shards.map_time_ms)
+            holder = shard.locks.of_write(step.key, self._shards.cluster_time_ms)
             if holder is not None:
                 return [LOCKED, holder]
         return self._refuse_version(view, shard, step.key, step.if_version)
@@ -212,9 +212,9 @@ class Writes:
     def _clear(self, view: Overlay, shard: Shard, clear: Clear) -> Result:
         """See `clearing.py`. The result is [0, locked keys that remain, revision]."""
         prefix, spared = clear.prefix, clear.spared
-        held = held_keys(shard.locks, prefix, spared, self._shards.map_time_ms)
+        held = held_keys(shard.locks, prefix, spared, self._shards.cluster_time_ms)
         if not fit_in_result(held):
-            return [LOCKED, shard.locks.of_write(held[0], self._shards.map_time_ms)]
+            return [LOCKED, shard.locks.of_write(held[0], self._shards.cluster_time_ms)]
         if self._keyspace.clear(view, shard, prefix, spared, held):
             self._exports.range_deleted(view, shard)
         return [OK, held, shard.revision]
@@ -222,7 +222,7 @@ class Writes:
     def _delete_slice(self, view: Overlay, shard: Shard, command: DeleteSlice) -> Result:
         """See `slices.py`. The result is [0, [number deleted, locked keys, resume key], revision]."""
         prefix, low, high, rows_max = command.prefix, command.low, command.high, command.rows_max
-        plan = plan_slice(self._keyspace, view, shard, prefix, low, high, rows_max, self._shards.map_time_ms)
+        plan = plan_slice(self._keyspace, view, shard, prefix, low, high, rows_max, self._shards.cluster_time_ms)
         self._keyspace.delete_rows(view, shard, plan.rows, plan.has_gaps)
         return [OK, [len(plan.rows), plan.locked, plan.resume], shard.revision]
 

@@ -153,13 +153,13 @@ class Exports:
             if number in self._shards.serving and (last, since) != (change_list.to_gid, change_list.config_num):
                 self._drop(view, self._shards.here[number])
 
-    def on_cluster_time(self, view: Overlay, map_time_ms: int) -> None:
+    def on_cluster_time(self, view: Overlay, cluster_time_ms: int) -> None:
         """Drop the change lists that weren't renewed in the last `CHANGE_LIST_IDLE_MS` of cluster time.
 
         A frozen shard keeps its change list.
         """
         for number, change_list in sorted(self.change_lists.items()):
-            if number in self._shards.serving and change_list.renewed_ms + CHANGE_LIST_IDLE_MS < map_time_ms:
+            if number in self._shards.serving and change_list.renewed_ms + CHANGE_LIST_IDLE_MS < cluster_time_ms:
                 self._drop(view, self._shards.here[number])
 
     def discard(self, view: Overlay, numbers: Collection[int]) -> None:
@@ -187,7 +187,7 @@ class Exports:
 
     # ---- commands
 
-    def start_change_list(self, view: Overlay, command: ExportList, index: int, map_time_ms: int) -> Result:
+    def start_change_list(self, view: Overlay, command: ExportList, index: int, cluster_time_ms: int) -> Result:
         """Return [0, list ID]. A repeated request of the same attempt renews the list, and gets the same ID."""
         number, to_gid, config_num, attempt = command.shard, command.to_gid, command.config_num, command.attempt
         refusal = self.refusal(number, to_gid, config_num)
@@ -198,12 +198,12 @@ class Exports:
         if change_list is not None and change_list.is_for(to_gid, config_num) and attempt <= change_list.attempt:
             if attempt < change_list.attempt:
                 return [LIST_LOST, change_list.attempt]
-            self._save(view, shard, change_list._replace(renewed_ms=map_time_ms))
+            self._save(view, shard, change_list._replace(renewed_ms=cluster_time_ms))
             return [OK, change_list.list_id]
         if change_list is not None:
             self._drop(view, shard)
         self._by_prefix[shard.prefix] = shard
-        self._save(view, shard, ChangeList(to_gid, config_num, attempt, index, 0, 0, map_time_ms))
+        self._save(view, shard, ChangeList(to_gid, config_num, attempt, index, 0, 0, cluster_time_ms))
         return [OK, index]
 
     def freeze(self, view: Overlay, command: FreezeShard) -> Result:
@@ -342,7 +342,7 @@ class Exports:
     ) -> tuple[Page, list[int] | None]:
         """Return a page of `changes`, and for a frozen shard its `counters` followed by cluster time in ms."""
         page, counters = self.changes(engine, number, claim, since, cursor), self.counters(number)
-        return page, None if counters is None else [*counters, self._shards.map_time_ms]
+        return page, None if counters is None else [*counters, self._shards.cluster_time_ms]
 
     def counters(self, number: int) -> list[Any] | None:
         """Return the counters that migrate with a frozen shard: [revision, last-delete revision, minimum timestamp].

@@ -133,9 +133,9 @@ class ShardLocks:
         """Whether no transaction has a lock in the shard."""
         return not self.prepared and not self.held
 
-    def of_write(self, key: bytes, map_time_ms: int, txid: bytes = b"") -> bytes | None:
+    def of_write(self, key: bytes, cluster_time_ms: int, txid: bytes = b"") -> bytes | None:
         """Return a transaction, other than `txid`, whose lock blocks writes to the key; None if there is none."""
-        return self.of_prepared(key, txid) or self.of_range(key, txid) or self.of_explicit(key, map_time_ms, txid)
+        return self.of_prepared(key, txid) or self.of_range(key, txid) or self.of_explicit(key, cluster_time_ms, txid)
 
     def of_read(self, key: bytes, txid: bytes = b"") -> bytes | None:
         """Return the prepared transaction, other than `txid`, that writes the key; None if there is none.
@@ -160,7 +160,7 @@ class ShardLocks:
         holders = [other for other, ranges in self.scanned.items() if other != txid and ranges.holds(key)]
         return min(holders) if holders else None
 
-    def of_explicit(self, key: bytes, map_time_ms: int, txid: bytes) -> bytes | None:
+    def of_explicit(self, key: bytes, cluster_time_ms: int, txid: bytes) -> bytes | None:
         """Return the transaction, other than `txid`, that has an explicit lock on the key; None if there is none.
 
         A lock whose deadline is before `map_time_ms` doesn't count.
@@ -169,17 +169,17 @@ class ShardLocks:
         if lock is None or lock.txid == txid:
             return None
         deadline_ms = lock.deadline_ms if self.deadlines is None else self.deadlines[lock.txid]
-        return None if deadline_ms < map_time_ms else lock.txid
+        return None if deadline_ms < cluster_time_ms else lock.txid
 
-    def expired_keys(self, map_time_ms: int) -> list[bytes]:
+    def expired_keys(self, cluster_time_ms: int) -> list[bytes]:
         """Return the keys whose explicit locks have expired, because no heartbeat arrived before their deadline.
 
         The locks of prepared transactions don't expire.
         """
         if self.deadlines is None:
-            late = [key for key, lock in self.explicit.items() if lock.deadline_ms < map_time_ms]
+            late = [key for key, lock in self.explicit.items() if lock.deadline_ms < cluster_time_ms]
             return [key for key in late if self.explicit[key].txid not in self.prepared]
-        gone = [txid for txid, deadline_ms in self.deadlines.items() if deadline_ms < map_time_ms]
+        gone = [txid for txid, deadline_ms in self.deadlines.items() if deadline_ms < cluster_time_ms]
         return [key for txid in gone if txid not in self.prepared for key in sorted(self.held[txid])]
 
     # ---- changes

@@ -203,7 +203,7 @@ class Participants:
 
     @property
     def _horizon_ms(self) -> int:
-        return self._shards.map_time_ms - OUTCOME_LIFETIME_MS
+        return self._shards.cluster_time_ms - OUTCOME_LIFETIME_MS
 
     # ---- queries
 
@@ -303,7 +303,7 @@ class Participants:
     def writer_blocked_by(self, number: int, key: bytes) -> bytes | None:
         """Return the txid whose lock blocks writes to the key; None if there is none, or the shard isn't served."""
         shard = self._shards.serving.get(number)
-        return None if shard is None else shard.locks.of_write(key, self._shards.map_time_ms)
+        return None if shard is None else shard.locks.of_write(key, self._shards.cluster_time_ms)
 
     def commit_blocked_by(self, commit: TxnCommit) -> tuple[int, bytes] | None:
         """Return (shard, txid) of a prepared transaction with which this `TxnCommit` would conflict, or None."""
@@ -438,7 +438,7 @@ class Participants:
 
     def _yes(self, part: Part, coordinator: int, term: int, voters: list[int]) -> Prepared:
         read = [key for key, _ in part.reads]
-        fields = (coordinator, term, self._shards.map_time_ms, read, part.writes, voters, ranges_of(part))
+        fields = (coordinator, term, self._shards.cluster_time_ms, read, part.writes, voters, ranges_of(part))
         return _new_tuple(Prepared, fields)  # the constructor of a NamedTuple isn't compiled
 
     def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
@@ -548,7 +548,7 @@ class Participants:
         victims: set[bytes] = set()
         for key in keys:
             holder = locks.of_prepared(key, txid) or locks.of_range(key, txid)
-            if holder is None and locks.of_explicit(key, self._shards.map_time_ms, txid) is not None:
+            if holder is None and locks.of_explicit(key, self._shards.cluster_time_ms, txid) is not None:
                 lock = locks.explicit[key]
                 if lock.txid in locks.prepared or lock.age <= age:
                     holder = lock.txid
@@ -559,7 +559,7 @@ class Participants:
                 return [LOCKED, holder]
         for victim in sorted(victims):
             self._finish(view, shard, victim, None)
-        lock = Explicit(txid, age, self._shards.map_time_ms + LOCK_MS)
+        lock = Explicit(txid, age, self._shards.cluster_time_ms + LOCK_MS)
         for key in keys:
             if key in locks.explicit and locks.explicit[key].txid != txid:
                 self._unlock(view, shard, key)
@@ -575,7 +575,7 @@ class Participants:
             return shards
         if any(txid not in shard.locks.held for shard in shards.values()):
             return [ABORTED, _CANCELLED]
-        deadline_ms = self._shards.map_time_ms + LOCK_MS
+        deadline_ms = self._shards.cluster_time_ms + LOCK_MS
         for shard in shards.values():
             for key in shard.locks.extend(txid, deadline_ms):
                 view.put(explicit_key(shard, key), pack_explicit(shard.locks.explicit[key]))
@@ -586,7 +586,7 @@ class Participants:
     def on_cluster_time(self, view: Overlay) -> None:
         """Release the explicit locks that have expired, and garbage-collect some old outcomes."""
         for _, shard in sorted(self._shards.serving.items()):
-            for key in shard.locks.expired_keys(self._shards.map_time_ms):
+            for key in shard.locks.expired_keys(self._shards.cluster_time_ms):
                 self._unlock(view, shard, key)
         self._sweep(view)
 
@@ -678,7 +678,7 @@ class Participants:
         conflicts: list[bytes] = []
         for part in parts:
             shard = self._shards.serving[part.shard]
-            locks, now = shard.locks, self._shards.map_time_ms
+            locks, now = shard.locks, self._shards.cluster_time_ms
             for key, version in part.reads:
                 held = locks.of_read(key, txid) or locks.of_explicit(key, now, txid)
                 found = self._keyspace.version(view, shard, key)
@@ -733,7 +733,7 @@ class Participants:
             for key in sorted(locks.held[txid]):
                 self._unlock(view, shard, key)
         by_votes = writes is not None and prepared is not None and len(prepared.shards) > 0
-        outcome = pack_outcome(writes is not None, revision, self._shards.map_time_ms, by_votes)
+        outcome = pack_outcome(writes is not None, revision, self._shards.cluster_time_ms, by_votes)
         view.put(outcome_key(shard, txid), outcome)
         return revision
 

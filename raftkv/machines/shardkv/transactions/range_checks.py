@@ -57,7 +57,7 @@ class RangeChecks:
 
     def _locked_keys(self, shard: Shard, txid: bytes) -> list[bytes]:
         """Return the keys that other transactions are about to write, ascending. They may have no rows yet."""
-        locks, now_ms = shard.locks, self._shards.map_time_ms
+        locks, now_ms = shard.locks, self._shards.cluster_time_ms
         written = [key for key, writer in locks.writers.items() if writer != txid]
         return sorted(written + [key for key in locks.explicit if locks.of_explicit(key, now_ms, txid) is not None])
 

@@ -150,11 +150,11 @@ class SecureRig(Rig):
             return error
 
     def txid(self) -> bytes:
-        return make_txid(self._map_time_ms, self.rng.randbytes(8))
+        return make_txid(self._cluster_time_ms, self.rng.randbytes(8))
 
     def command(self, number: int, *fields: Any, shard: int = 0) -> bytes:
         """Return the first command of a new session."""
-        return packed(number, shard, self.rng.randbytes(16), 1, 1, self._map_time_ms, *fields)
+        return packed(number, shard, self.rng.randbytes(16), 1, 1, self._cluster_time_ms, *fields)
 
     def write(self, number: int, *fields: Any) -> Request:
         return Verb.WRITE, [1, self.command(number, *fields)]
@@ -163,8 +163,8 @@ class SecureRig(Rig):
         return Verb.CONTROL, [self.command(number, *fields, shard=-1)]
 
     @property
-    def _map_time_ms(self) -> int:
-        return daemon_of(self.leader(self.controllers)).machine.map_time_ms
+    def _cluster_time_ms(self) -> int:
+        return daemon_of(self.leader(self.controllers)).machine.cluster_time_ms
 
 
 def packed(*command: Any) -> bytes:

@@ -19,7 +19,7 @@ from raftkv.protocol.requests.reads import KEYS_ONLY, UNPURGED, Range, ReadJourn
 from raftkv.storage.read_plan import VALUE
 from tests import wire as op
 from tests.machines.shardkv.history_rig import Group, commit, put
-from tests.machines.support import map_time_command
+from tests.machines.support import cluster_time_command
 
 UNIX_US = 10**15
 KEEP_MS = 1_000
@@ -253,7 +253,7 @@ def test_records_age_from_their_own_time_while_cluster_time_is_not_logged():
     group.at(10)
     group.stamp_ms = 50_000
     group.run([op.WALL_TIME, UNIX_US, 0], put(b"a"))  # a new leader that has never reached a controller
-    group.run(map_time_command(50_500), [op.TRIM, 0, b"a", 50_500])
+    group.run(cluster_time_command(50_500), [op.TRIM, 0, b"a", 50_500])
     assert len(group.records()) == 1
 
 

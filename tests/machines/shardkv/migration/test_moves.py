@@ -28,7 +28,7 @@ from tests.machines.shardkv.move_rig import (
     UNAVAILABLE,
     Group,
 )
-from tests.machines.support import ADDRESSES, Client, config_command, map_time_command, past_owners
+from tests.machines.support import ADDRESSES, Client, cluster_time_command, config_command, past_owners
 from tests.wire import APPEND, DELETE, PUT
 
 # ---- the source: which group may import the shard
@@ -162,9 +162,9 @@ def test_the_change_list_records_all_kinds_of_rows_and_deletes() -> None:
 def test_a_swept_session_is_recorded_as_deleted() -> None:
     group, client = Group(1, 1, 2), Client(1)
     group.run_one(client.command(PUT, KEYS[0], b"v", None))
-    group.run_one(map_time_command(3_500_000))
+    group.run_one(cluster_time_command(3_500_000))
     (_, list_id) = group.start_list(2, 2)
-    group.run_one(map_time_command(3_600_001))
+    group.run_one(cluster_time_command(3_600_001))
     assert changes_of(group, list_id, list_id) == [(b"c" + client.client_id, None)]
 
 
@@ -269,7 +269,7 @@ def test_the_change_list_limit_depends_on_the_cluster_version(
 
 def test_counters_are_sent_only_for_a_frozen_shard() -> None:
     group, client = Group(1, 1, 2), Client(1)
-    group.run_one(map_time_command(500))
+    group.run_one(cluster_time_command(500))
     group.run(client.command(PUT, KEYS[0], b"v", None), client.command(DELETE, KEYS[0]))
     (_, list_id) = group.start_list(2, 2)
     claim = (2, 2, 1, list_id)
@@ -321,11 +321,11 @@ def test_a_change_list_is_dropped_when_the_shard_is_reassigned() -> None:
 def test_an_idle_change_list_is_dropped() -> None:
     group = Group(1, 1, 2)
     group.start_list(2, 2)
-    group.run_one(map_time_command(400_000))
+    group.run_one(cluster_time_command(400_000))
     group.start_list(2, 2)
-    group.run_one(map_time_command(900_000))
+    group.run_one(cluster_time_command(900_000))
     assert group.machine.exports.change_lists
-    group.run_one(map_time_command(1_000_001))
+    group.run_one(cluster_time_command(1_000_001))
     assert not group.machine.exports.change_lists
 
 
@@ -391,7 +391,7 @@ def test_an_import_survives_reassignment_after_its_handoff_request() -> None:
     assert group.install(2, 2, [], 1, 0, 0, 0) == [0, False], "a stale chunk number"
     assert group.install(2, 3, [[b"ka", None], [b"kc", b"3" * 9]], 9, 8, 7, 600) == [0, True]
     assert group.is_in(ShardState.SERVING)
-    assert group.machine.map_time_ms == 600
+    assert group.machine.cluster_time_ms == 600
     prefix = group.machine.shards.here[SHARD].prefix
     assert sorted(key[15:] for key in group.engine.rows if key.startswith(prefix)) == [b"kb", b"kc"]
     assert unpack_meta(group.machine.shards.here[SHARD].meta_row())[2:] == (9, 8, 7, 0)
@@ -478,8 +478,8 @@ def test_malformed_migration_commands_are_detected() -> None:
     assert problem(op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"k", b""]], None, 1) is None
 
 
-def discard_all(num: int, map_time_ms: int) -> list[Any]:
-    return config_command(ShardMap(num, (0,) * 10, {}, map_time_ms))
+def discard_all(num: int, cluster_time_ms: int) -> list[Any]:
+    return config_command(ShardMap(num, (0,) * 10, {}, cluster_time_ms))
 
 
 def test_discarded_shards_leave_no_rows_and_are_recreated_empty() -> None:

@@ -40,7 +40,7 @@ from tests.machines.shardkv.participant_rig import (
     txid_of,
     value,
 )
-from tests.machines.support import Client, Replica, addresses_of, map_time_command, outcome_in
+from tests.machines.support import Client, Replica, addresses_of, cluster_time_command, outcome_in
 from tests.wire import PUT, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_RESOLVE
 
 KEYS_OF_S1 = [key for key in map(str.encode, map(str, range(1_000))) if shard_of(key, SHARDS) == S1]
@@ -150,7 +150,7 @@ def test_commands_for_another_groups_shard_are_not_acknowledged() -> None:
     owners = tuple(2 if shard == S2 else 1 for shard in range(SHARDS))
     config = ShardMap(1, owners, {gid: tuple(addresses_of(gid)) for gid in (1, 2)})
     replica.run_one([32, config.encode()])
-    replica.run_one(map_time_command(NOW_MS))
+    replica.run_one(cluster_time_command(NOW_MS))
     assert replica.run_one([TXN_DECIDE, A, False, [S1, S2]]) == [OK, [[S1, NO, 0], [S2, NOT_HERE, 0]]]
     for command in (
         prepare(B, part(ONE, b"b"), part(TWO, b"b")),
@@ -194,7 +194,7 @@ def test_a_txid_behind_the_horizon_without_an_outcome_is_expired() -> None:
         assert replica.run_one(command)[0] == EXPIRED
     assert replica.engine.rows == rows
     assert replica.run_one(prepare(just_not, part(ONE, b"a"))) == [OK, YES]
-    replica.run_one(map_time_command(2 * NOW_MS))
+    replica.run_one(cluster_time_command(2 * NOW_MS))
     assert replica.run_one(prepare(just_not, part(ONE, b"a"))) == [OK, YES], "a prepared transaction never expires"
     assert replica.run_one([TXN_DECIDE, just_not, True, [S1]]) == [OK, [[S1, YES, 1]]]
 
@@ -211,13 +211,13 @@ def test_outcomes_are_dropped_an_hour_after_they_were_recorded(monkeypatch: pyte
         found = [outcome_in(replica, shard, txid_of(n, 5_000)) for n, shard in enumerate(shards)]
         return sum(outcome is not None for outcome in found)
 
-    replica.run_one(map_time_command(NOW_MS + OUTCOME_LIFETIME_MS))
+    replica.run_one(cluster_time_command(NOW_MS + OUTCOME_LIFETIME_MS))
     assert left() == 10
     while replica.machine.sweep_pending:  # this sweep began before any outcome was old enough; let it end
-        replica.run_one(map_time_command(NOW_MS + OUTCOME_LIFETIME_MS))
+        replica.run_one(cluster_time_command(NOW_MS + OUTCOME_LIFETIME_MS))
     counts = [10]
     for _ in range(3):
-        replica.run_one(map_time_command(NOW_MS + OUTCOME_LIFETIME_MS + 1))
+        replica.run_one(cluster_time_command(NOW_MS + OUTCOME_LIFETIME_MS + 1))
         counts.append(left())
         assert replica.machine.sweep_pending == (counts[-1] > 0)
     assert counts == [10, 6, 2, 0]
@@ -255,12 +255,12 @@ def test_an_older_transaction_wounds_a_younger_one_unless_it_is_prepared() -> No
 def test_an_explicit_lock_expires_without_heartbeats() -> None:
     replica = group()
     replica.run_one([TXN_LOCK, A, A, S1, [ONE]])
-    replica.run_one(map_time_command(NOW_MS + 5_000))
+    replica.run_one(cluster_time_command(NOW_MS + 5_000))
     assert replica.run_one([TXN_BEAT, A, [S1]]) == [OK, NOW_MS + 5_000 + LOCK_MS]
-    replica.run_one(map_time_command(NOW_MS + 5_000 + LOCK_MS))
+    replica.run_one(cluster_time_command(NOW_MS + 5_000 + LOCK_MS))
     assert replica.machine.participants.explicit_locks == 1
     unlocks = replica.machine.participants.unlocks
-    replica.run_one(map_time_command(NOW_MS + 5_001 + LOCK_MS))
+    replica.run_one(cluster_time_command(NOW_MS + 5_001 + LOCK_MS))
     assert replica.machine.participants.explicit_locks == 0 and replica.machine.participants.unlocks != unlocks
     assert replica.run_one([TXN_BEAT, A, [S1]])[0] == ABORTED
 
@@ -275,20 +275,20 @@ def test_a_heartbeat_writes_one_row_from_cluster_version_1_on() -> None:
     keys = KEYS_OF_S1
     replica = group()
     replica.run_one([TXN_LOCK, A, A, S1, keys[1:]])
-    replica.run_one(map_time_command(NOW_MS + 1_000))
+    replica.run_one(cluster_time_command(NOW_MS + 1_000))
     assert rows_written(replica, [TXN_BEAT, A, [S1]]) == len(keys) - 1
     replica.machine.set_level(1)
-    replica.run_one(map_time_command(NOW_MS + 2_000))
+    replica.run_one(cluster_time_command(NOW_MS + 2_000))
     assert rows_written(replica, [TXN_LOCK, A, A, S1, keys[:1]]) == 1
-    replica.run_one(map_time_command(NOW_MS + 3_000))
+    replica.run_one(cluster_time_command(NOW_MS + 3_000))
     assert rows_written(replica, [TXN_BEAT, A, [S1]]) == 1
     replica.machine = KvMachine(1)
     replica.machine.load(replica.engine)
     replica.machine.set_level(1)
-    replica.run_one(map_time_command(NOW_MS + 3_000 + LOCK_MS))
+    replica.run_one(cluster_time_command(NOW_MS + 3_000 + LOCK_MS))
     assert replica.machine.participants.explicit_locks == len(keys)
     assert replica.machine.participants.writer_blocked_by(S1, keys[-1]) == A
-    replica.run_one(map_time_command(NOW_MS + 3_001 + LOCK_MS))
+    replica.run_one(cluster_time_command(NOW_MS + 3_001 + LOCK_MS))
     assert replica.machine.participants.explicit_locks == 0
 
 

@@ -25,7 +25,7 @@ from raftkv.protocol.errors import Locked
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.raft.entry import EntryKind
 from tests.machines.shardkv.participant_rig import NOW_MS, ONE, S1, S2, SHARDS, TWO, A, B, part, prepare, value
-from tests.machines.support import Replica, addresses_of, kv_replica, map_time_command, outcome_in
+from tests.machines.support import Replica, addresses_of, cluster_time_command, kv_replica, outcome_in
 from tests.wire import TXN_ABORT, TXN_COMMIT, TXN_DECIDE, TXN_PROBE, TXN_RESOLVE, TXN_SWEEP, TXN_VOTE
 
 Group = Replica[KvMachine]
@@ -41,7 +41,7 @@ def group() -> Group:
     owners = tuple(2 if shard == ELSEWHERE else 1 for shard in range(SHARDS))
     replica = kv_replica(config=ShardMap(1, owners, {gid: tuple(addresses_of(gid)) for gid in (1, 2)}))
     replica.machine.set_level(VOTES_LEVEL)
-    replica.run_one(map_time_command(NOW_MS))
+    replica.run_one(cluster_time_command(NOW_MS))
     return replica
 
 
@@ -181,7 +181,7 @@ def test_only_txn_abort_aborts_a_sealed_vote(group: Group) -> None:
 
 
 def test_an_old_unknown_txid_gets_neither_a_vote_nor_a_tombstone(group: Group) -> None:
-    group.run(vote(FIRST), map_time_command(LATER_MS))
+    group.run(vote(FIRST), cluster_time_command(LATER_MS))
     rows = dict(group.engine.rows)
     assert group.run_one(vote(FIRST)) == [OK, YES]
     assert [result[0] for result in group.run(vote(SECOND), vote(FIRST, SECOND))] == [EXPIRED] * 2
@@ -191,12 +191,12 @@ def test_an_old_unknown_txid_gets_neither_a_vote_nor_a_tombstone(group: Group) -
 
 
 def test_a_floor_is_the_oldest_vote_or_the_horizon(group: Group) -> None:
-    group.run(vote(FIRST), map_time_command(LATER_MS))
+    group.run(vote(FIRST), cluster_time_command(LATER_MS))
     assert states(group, [TXN_SWEEP, 0, VOTERS]) == [NOW_MS, LATER_MS - OUTCOME_LIFETIME_MS, NOT_HERE]
 
 
 def test_a_commit_by_votes_is_kept_until_the_safe_point_has_passed_it(group: Group) -> None:
-    group.run(vote(FIRST), [TXN_DECIDE, A, True, [S1]], [TXN_COMMIT, B, [SECOND]], map_time_command(LATER_MS))
+    group.run(vote(FIRST), [TXN_DECIDE, A, True, [S1]], [TXN_COMMIT, B, [SECOND]], cluster_time_command(LATER_MS))
     assert outcome_in(group, S2, B) is None
     group.run_one([TXN_SWEEP, NOW_MS, []])
     assert states(group, probe(S1)) == [YES]
@@ -208,5 +208,5 @@ def test_the_safe_point_is_durable_and_never_falls_or_shortens_the_lifetime(grou
     group.run(vote(FIRST), [TXN_DECIDE, A, True, [S1]], [TXN_SWEEP, NOW_MS + 1, []], [TXN_SWEEP, 0, []])
     assert states(group, probe(S1)) == [YES]
     restart(group)
-    group.run_one(map_time_command(LATER_MS))
+    group.run_one(cluster_time_command(LATER_MS))
     assert states(group, probe(S1)) == [FORGOTTEN]
