@@ -28,13 +28,13 @@ class FastController(Process):
 
 
 def main() -> None:
-    rate, stamp_now = int(sys.argv.pop(1)), Replication.stamp_now
+    rate, timestamp_now = int(sys.argv.pop(1)), Replication.timestamp_now
 
     def faster(self: Replication) -> int:
         gained_ms = (rate - 1) * (self.node.now_ms - self.base_ms) if self.node.role == "leader" else 0
-        return max(stamp_now(self), self.base_stamp_ms + gained_ms)
+        return max(timestamp_now(self), self.base_timestamp_ms + gained_ms)
 
-    Replication.stamp_now = faster
+    Replication.timestamp_now = faster
     raftkv()
 
 

@@ -207,6 +207,6 @@ def _raft_of(options: DaemonOptions, store: Store, rng: random.Random) -> Raft:
         start_membership=store.membership,
         entries=entries,
         applied_index=store.applied.index,
-        stamp_ms=store.applied.stamp_ms,
+        timestamp_ms=store.applied.timestamp_ms,
         is_doubtful=store.wal.is_doubtful,
     )

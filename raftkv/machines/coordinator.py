@@ -122,7 +122,7 @@ class CoordinatorMachine(Leveled):
 
     # ---- queries
 
-    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+    def plan_reads(self, commands: Sequence[Command], timestamp_ms: int) -> ReadPlan:
         return ReadPlan()
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:

@@ -48,7 +48,7 @@ class Machine(Protocol):
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         """Return the engine keys for which `apply` will probably call `head`, so that they can be prefetched."""
 
-    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+    def plan_reads(self, commands: Sequence[Command], timestamp_ms: int) -> ReadPlan:
         """Predict all reads of an entry with these commands and this timestamp, for a cold engine."""
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
@@ -111,7 +111,7 @@ class SessionedMachine(Leveled):
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return []
 
-    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+    def plan_reads(self, commands: Sequence[Command], timestamp_ms: int) -> ReadPlan:
         return ReadPlan()
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:

@@ -64,11 +64,11 @@ class Session:
     first reply.
     """
 
-    __slots__ = ("first_unacked", "highest_stamp_ms", "replies", "reply_bytes")
+    __slots__ = ("first_unacked", "highest_timestamp_ms", "replies", "reply_bytes")
 
     def __init__(self) -> None:
         self.first_unacked = 0
-        self.highest_stamp_ms = 0
+        self.highest_timestamp_ms = 0
         self.replies: dict[int, bytes] = {}
         self.reply_bytes = 0
 
@@ -78,7 +78,7 @@ class Session:
         if row[FORMAT_OFFSET] != _ROW_FORMAT:
             raise UnknownRowFormat(f"session row of format {row[FORMAT_OFFSET]}")
         session = cls()
-        _, session.first_unacked, session.highest_stamp_ms = _ROW.unpack_from(row)
+        _, session.first_unacked, session.highest_timestamp_ms = _ROW.unpack_from(row)
         at = _ROW.size
         session.reply_bytes = len(row) - at
         while at < len(row):
@@ -90,15 +90,15 @@ class Session:
         return session
 
     def encode(self) -> bytes:
-        return _ROW.pack(_ROW_FORMAT, self.first_unacked, self.highest_stamp_ms) + b"".join(self.replies.values())
+        return _ROW.pack(_ROW_FORMAT, self.first_unacked, self.highest_timestamp_ms) + b"".join(self.replies.values())
 
-    def recall(self, seq: int, first_unacked: int, stamp_ms: int, horizon_ms: int) -> Result | None:
+    def recall(self, seq: int, first_unacked: int, timestamp_ms: int, horizon_ms: int) -> Result | None:
         """Return the answer to a request that must not be executed, or None to execute it and `record` the reply.
 
         The answer is the recorded reply; Expired, if the timestamp is older than the horizon or the reply was
         acknowledged; or Busy, if the session is full. This method never changes the session.
         """
-        if stamp_ms < horizon_ms:
+        if timestamp_ms < horizon_ms:
             return [EXPIRED, "the request is older than the session lifetime"]
         if seq < self.first_unacked:
             return [EXPIRED, "the client has already acknowledged the reply to this request"]
@@ -114,14 +114,14 @@ class Session:
                     return [BUSY, "too many unacknowledged writes from one client to one shard"]
         return None
 
-    def record(self, seq: int, first_unacked: int, stamp_ms: int, result: Result) -> None:
+    def record(self, seq: int, first_unacked: int, timestamp_ms: int, result: Result) -> None:
         """Keep the final reply to a request, and drop those that the client has acknowledged."""
         if first_unacked > self.first_unacked:
             self.first_unacked = first_unacked
             for acknowledged in [known for known in self.replies if known < first_unacked]:
                 self.reply_bytes -= len(self.replies.pop(acknowledged))
-        if stamp_ms > self.highest_stamp_ms:
-            self.highest_stamp_ms = stamp_ms
+        if timestamp_ms > self.highest_timestamp_ms:
+            self.highest_timestamp_ms = timestamp_ms
         if result[CODE] == OK and len(result) == 2:
             reply = _pack_ok_version(seq, _OK_VERSION_BYTES, _OK_VERSION_HEAD, result[RETURNED])
         else:
@@ -235,8 +235,8 @@ class SessionTable:
                     stopped_at = key
                     break
                 left -= 1
-                _, _, highest_stamp_ms = _ROW.unpack_from(row)
-                if highest_stamp_ms < horizon_ms:
+                _, _, highest_timestamp_ms = _ROW.unpack_from(row)
+                if highest_timestamp_ms < horizon_ms:
                     expired.append(key)
         for key in expired:
             view.delete(key)

@@ -221,7 +221,7 @@ def _append_entries(array: list[Any]) -> Message:
     for entry in entries:
         index += 1
         # A leader's log has no gap, its terms never fall, and none is above the leader's own.
-        if entry.index != index or not last_term <= entry.term <= term or entry.stamp_ms > NUMBER_MAX:
+        if entry.index != index or not last_term <= entry.term <= term or entry.timestamp_ms > NUMBER_MAX:
             raise Malformed(f"entry ({entry.index}, term {entry.term}) where {index} was expected")
         last_term = entry.term
     return AppendEntries(term, source, prev_index, prev_term, entries, commit, quorum_round)

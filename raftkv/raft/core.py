@@ -64,17 +64,17 @@ class Raft:
         start_membership: Membership,
         entries: Sequence[Entry],
         applied_index: int,
-        stamp_ms: int,
+        timestamp_ms: int,
         is_doubtful: bool = False,
     ) -> None:
         """Restore a replica from the state that the runtime has read from disk.
 
         `entries` are the consecutive log entries after (`start_index`, `start_term`), where `start_membership` applied.
-        `applied_index` ≥ `start_index` is the state machine's last applied entry, and `stamp_ms` the greatest group
+        `applied_index` ≥ `start_index` is the state machine's last applied entry, and `timestamp_ms` the greatest group
         time known at the start of the log. `is_doubtful` means that the log may have lost acknowledged entries at its
         end.
         """
-        log = Log(start_index, start_term, stamp_ms, entries)
+        log = Log(start_index, start_term, timestamp_ms, entries)
         assert hard_state.term >= log.last_term, (hard_state, log.last_term)
         node = self.node = Node(config, rng, now_ms, hard_state, log, start_membership, applied_index)
         node.is_doubtful = is_doubtful
@@ -304,12 +304,12 @@ class Raft:
     def snapshot_stored(self, snapshot_id: bytes, next_offset: int, now_ms: int) -> None:
         self._at(now_ms).snapshots.stored(snapshot_id, next_offset)
 
-    def snapshot_installed(self, snapshot_id: bytes, now_ms: int, *, stamp_ms: int = 0) -> None:
+    def snapshot_installed(self, snapshot_id: bytes, now_ms: int, *, timestamp_ms: int = 0) -> None:
         """Report that the runtime has replaced its state with the received snapshot.
 
-        `stamp_ms` is the timestamp of the snapshot's last entry.
+        `timestamp_ms` is the timestamp of the snapshot's last entry.
         """
-        self._at(now_ms).snapshots.installed(snapshot_id, stamp_ms)
+        self._at(now_ms).snapshots.installed(snapshot_id, timestamp_ms)
 
     def snapshot_failed(self, snapshot_id: bytes, now_ms: int) -> None:
         self._at(now_ms).snapshots.failed(snapshot_id)
@@ -466,16 +466,16 @@ class Raft:
         return self.node.log.bytes
 
     @property
-    def stamp_ms(self) -> int:
+    def timestamp_ms(self) -> int:
         """The timestamp of the log's last entry: the group time of its proposal."""
-        return self.node.log.last_stamp_ms
+        return self.node.log.last_timestamp_ms
 
-    def stamp_now(self, now_ms: int) -> int:
+    def timestamp_now(self, now_ms: int) -> int:
         """The current group time: the timestamp that an entry proposed now would get.
 
         On a non-leader, this is the timestamp of the log's last entry.
         """
-        return self._at(now_ms).replication.stamp_now()
+        return self._at(now_ms).replication.timestamp_now()
 
     @property
     def uncommitted_bytes(self) -> int:

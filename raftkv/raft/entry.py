@@ -3,7 +3,7 @@
 The leader that creates an entry encodes it once. The same bytes are written to the leader's WAL, sent to every
 follower, and written to their WALs. `Entry` therefore stores its encoded form; the data is a slice of it.
 
-Encoding (big-endian): term u64, index u64, kind u8, stamp_ms u64, then the data.
+Encoding (big-endian): term u64, index u64, kind u8, timestamp_ms u64, then the data.
 """
 
 from __future__ import annotations
@@ -40,30 +40,32 @@ class EntryKind(IntEnum):
 class Entry:
     """One log entry. Immutable by convention, except for `memo`.
 
-    `stamp_ms` is the group time at which the leader created it. In `memo` the leader's runtime caches the decoded data
+    `timestamp_ms` is the group time at which the leader created it. In `memo` the leader's runtime caches the decoded data
     until the entry is applied. The memo is neither encoded nor compared.
     """
 
     term: int
     index: int
     kind: int
-    stamp_ms: int
+    timestamp_ms: int
     encoded: bytes
     memo: object | None = field(default=None, repr=False)
 
     @classmethod
-    def make(cls, term: int, index: int, kind: int, stamp_ms: int, data: bytes, memo: object | None = None) -> Entry:
-        return cls(term, index, kind, stamp_ms, ENTRY_HEADER.pack(term, index, kind, stamp_ms) + data, memo)
+    def make(
+        cls, term: int, index: int, kind: int, timestamp_ms: int, data: bytes, memo: object | None = None
+    ) -> Entry:
+        return cls(term, index, kind, timestamp_ms, ENTRY_HEADER.pack(term, index, kind, timestamp_ms) + data, memo)
 
     @classmethod
     def decode(cls, encoded: bytes) -> Entry:
         """Decode an entry. Raise ValueError if `encoded` is shorter than a header or names an unknown kind."""
         if len(encoded) < ENTRY_HEADER_BYTES:
             raise ValueError(f"entry of {len(encoded)} bytes is shorter than its header")
-        term, index, kind, stamp_ms = ENTRY_HEADER.unpack_from(encoded)
+        term, index, kind, timestamp_ms = ENTRY_HEADER.unpack_from(encoded)
         if kind > EntryKind.HALT:
             raise ValueError(f"entry {index} has unknown kind {kind}")
-        return cls(term, index, kind, stamp_ms, encoded)
+        return cls(term, index, kind, timestamp_ms, encoded)
 
     @property
     def data(self) -> bytes:

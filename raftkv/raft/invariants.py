@@ -158,7 +158,7 @@ class ReplicaChecker:
         before = entries[common - 1] if common else None
         for entry in new:
             if before is not None and (
-                entry.index != before.index + 1 or entry.term < before.term or entry.stamp_ms < before.stamp_ms
+                entry.index != before.index + 1 or entry.term < before.term or entry.timestamp_ms < before.timestamp_ms
             ):
                 violated("LogGrowsInOrder", (before, entry))
             before = entry

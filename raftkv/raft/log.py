@@ -32,29 +32,29 @@ class Log:
         "bytes",
         "entries",
         "last_index",
-        "last_stamp_ms",
         "last_term",
+        "last_timestamp_ms",
         "pending",
         "queued_index",
         "stable_index",
         "start_index",
-        "start_stamp_ms",
         "start_term",
+        "start_timestamp_ms",
     )
 
-    def __init__(self, start_index: int, start_term: int, stamp_ms: int, entries: Sequence[Entry]) -> None:
+    def __init__(self, start_index: int, start_term: int, timestamp_ms: int, entries: Sequence[Entry]) -> None:
         """Initialize the log with durable, consecutive `entries` that directly follow the start.
 
-        The start (`start_index`, `start_term`) is the last entry that isn't retained; `stamp_ms` is its timestamp.
+        The start (`start_index`, `start_term`) is the last entry that isn't retained; `timestamp_ms` is its timestamp.
         """
         self.start_index = start_index
         self.start_term = start_term
-        self.start_stamp_ms = stamp_ms
+        self.start_timestamp_ms = timestamp_ms
         self.entries: list[Entry] = []
         self.bytes = 0
         self.last_index = start_index
         self.last_term = start_term
-        self.last_stamp_ms = stamp_ms
+        self.last_timestamp_ms = timestamp_ms
         self.pending: deque[list[int]] = deque()
         """For each in-flight Persist: [its `seq`, the last index that it makes durable]."""
         self.extend(entries)
@@ -123,7 +123,7 @@ class Log:
         self.bytes += len(entry.encoded)
         self.last_index = entry.index
         self.last_term = entry.term
-        self.last_stamp_ms = entry.stamp_ms
+        self.last_timestamp_ms = entry.timestamp_ms
 
     def extend(self, entries: Sequence[Entry]) -> None:
         if not entries:
@@ -133,7 +133,7 @@ class Log:
         last = entries[-1]
         self.last_index = last.index
         self.last_term = last.term
-        self.last_stamp_ms = last.stamp_ms
+        self.last_timestamp_ms = last.timestamp_ms
         self.bytes += sum([len(entry.encoded) for entry in entries])
         assert len(self.entries) == self.last_index - self.start_index, "entries are not consecutive"
 
@@ -158,19 +158,19 @@ class Log:
         count = index - self.start_index
         self.bytes -= sum([len(entry.encoded) for entry in self.entries[:count]])
         del self.entries[:count]
-        self.start_index, self.start_term, self.start_stamp_ms = index, start.term, start.stamp_ms
+        self.start_index, self.start_term, self.start_timestamp_ms = index, start.term, start.timestamp_ms
         # Entries that the state machine has flushed need no fsync of the log to be safe.
         self.queued_index = max(self.queued_index, index)
         self._set_end()
 
-    def reset(self, index: int, term: int, stamp_ms: int) -> None:
+    def reset(self, index: int, term: int, timestamp_ms: int) -> None:
         """Replace the log with an empty one that starts at `index`, the last entry of an installed snapshot.
 
         The runtime has restarted the WAL in the same way.
         """
         self.entries.clear()
         self.bytes = 0
-        self.start_index, self.start_term, self.start_stamp_ms = index, term, stamp_ms
+        self.start_index, self.start_term, self.start_timestamp_ms = index, term, timestamp_ms
         self._set_end()
         self.queued_index = self.stable_index = index
         self.pending.clear()
@@ -178,10 +178,10 @@ class Log:
     def _set_end(self) -> None:
         if self.entries:
             last = self.entries[-1]
-            self.last_index, self.last_term, self.last_stamp_ms = last.index, last.term, last.stamp_ms
+            self.last_index, self.last_term, self.last_timestamp_ms = last.index, last.term, last.timestamp_ms
         else:
             self.last_index, self.last_term = self.start_index, self.start_term
-            self.last_stamp_ms = self.start_stamp_ms
+            self.last_timestamp_ms = self.start_timestamp_ms
 
     # ---- durability
 

@@ -23,7 +23,7 @@ LEVEL = int(EntryKind.LEVEL)
 class Replication:
     """Proposals, replication to the followers, and the commit index."""
 
-    __slots__ = ("base_ms", "base_stamp_ms", "dirty", "heartbeat_ms", "node", "term_start", "uncommitted_bytes")
+    __slots__ = ("base_ms", "base_timestamp_ms", "dirty", "heartbeat_ms", "node", "term_start", "uncommitted_bytes")
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -34,8 +34,8 @@ class Replication:
         """The index of this leader's no-op, the first entry of its term."""
         self.uncommitted_bytes = 0
         self.base_ms = 0
-        """When this leader was elected, by its own clock. The log's last timestamp was then `base_stamp_ms`."""
-        self.base_stamp_ms = 0
+        """When this leader was elected, by its own clock. The log's last timestamp was then `base_timestamp_ms`."""
+        self.base_timestamp_ms = 0
 
     # ---- leadership
 
@@ -43,7 +43,7 @@ class Replication:
         node = self.node
         log = node.log
         self.base_ms = node.now_ms
-        self.base_stamp_ms = log.last_stamp_ms
+        self.base_timestamp_ms = log.last_timestamp_ms
         waiting = log.slice(node.commit_index + 1, log.last_index)
         self.uncommitted_bytes = sum([len(entry.encoded) for entry in waiting])
         self.term_start = log.last_index + 1
@@ -98,7 +98,7 @@ class Replication:
     def append(self, kind: int, data: bytes, memo: object | None) -> Entry:
         node = self.node
         log = node.log
-        entry = Entry.make(node.term, log.last_index + 1, kind, self.stamp_now(), data, memo)
+        entry = Entry.make(node.term, log.last_index + 1, kind, self.timestamp_now(), data, memo)
         log.append(entry)
         self.uncommitted_bytes += len(entry.encoded)
         self.dirty = True
@@ -108,17 +108,17 @@ class Replication:
             node.out.append(LevelAppended(Level.decode(data)))
         return entry
 
-    def stamp_now(self) -> int:
+    def timestamp_now(self) -> int:
         """The current group time, which is the timestamp for a new entry.
 
         It is the log's last timestamp at this leader's election, plus the time elapsed on its clock. On a non-leader it
         is the log's last timestamp.
         """
-        last = self.node.log.last_stamp_ms
+        last = self.node.log.last_timestamp_ms
         if self.node.role != LEADER:
             return last
-        stamp = self.base_stamp_ms + self.node.now_ms - self.base_ms
-        return stamp if stamp > last else last
+        timestamp = self.base_timestamp_ms + self.node.now_ms - self.base_ms
+        return timestamp if timestamp > last else last
 
     # ---- sending
 

@@ -388,7 +388,7 @@ class Snapshots:
             node.installing = True
             node.out.append(SnapshotComplete(head.snapshot_id, head.index, head.index_term, head.membership))
 
-    def installed(self, snapshot_id: bytes, stamp_ms: int) -> None:
+    def installed(self, snapshot_id: bytes, timestamp_ms: int) -> None:
         """Restart the log after the installed snapshot's last entry, and reply to the leader.
 
         The runtime has restarted the WAL in the same way.
@@ -400,7 +400,7 @@ class Snapshots:
         assert head.index > node.commit_index, (head.index, node.commit_index)
         node.installing = False
         self.reception = None
-        node.log.reset(head.index, head.index_term, max(stamp_ms, node.log.last_stamp_ms))
+        node.log.reset(head.index, head.index_term, max(timestamp_ms, node.log.last_timestamp_ms))
         node.commit_index = node.applied_index = node.emitted_index = head.index
         node.changes.reset(head.index, head.membership)
         node.reads.applied()

@@ -265,7 +265,7 @@ class Selection:
         if copy.holes.within(*metadata.METADATA):
             view, others = Overlay(engine), [each.engine for each in self.survivors]
             store.level, store.halt = identity.level, Halt()
-            if not metadata.reconstruct(view, copy.holes, others, store.level.encode(), store.applied.stamp_ms):
+            if not metadata.reconstruct(view, copy.holes, others, store.level.encode(), store.applied.timestamp_ms):
                 raise Unusable("; ".join([*copy.damage, "its shard map is lost, so add a controller's directory"]))
             engine.write(view.changes, view.range_deletes)
             if copy.holes.within(*metadata.USERS):

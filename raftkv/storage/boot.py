@@ -21,7 +21,7 @@ class Applied:
 
     index: int = 0
     term: int = 0
-    stamp_ms: int = 0
+    timestamp_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Snapshot streaming: `Checkpoint` reads a directory of files as one byte stream, and `Receiver` writes it back.
 
 Stream format (big-endian): magic 8s (the last byte is the version), manifest length u32, manifest crc32 u32, manifest,
-then the files in manifest order. The manifest is a msgpack array: [index, term, stamp_ms, membership, [[name, size,
+then the files in manifest order. The manifest is a msgpack array: [index, term, timestamp_ms, membership, [[name, size,
 crc32], …]]. Index, term, timestamp and membership are read from the checkpoint itself.
 
 The receiver writes next to the live data, under names that start-up never mistakes for an engine. It verifies all
@@ -53,7 +53,7 @@ class Manifest:
         """Return the bytes with which the snapshot's stream begins: all that comes before the first file."""
         applied = self.applied
         body: bytes = msgpack.packb(
-            [applied.index, applied.term, applied.stamp_ms, self.membership.encode(), self.parts]
+            [applied.index, applied.term, applied.timestamp_ms, self.membership.encode(), self.parts]
         )
         return b"".join((MAGIC, len(body).to_bytes(4, "big"), zlib.crc32(body).to_bytes(4, "big"), body))
 
@@ -61,9 +61,9 @@ class Manifest:
     def decode(cls, body: bytes) -> Manifest:
         """Decode the msgpack array of a manifest, without the bytes in front of it. Raises SnapshotDamaged."""
         try:
-            index, term, stamp_ms, membership, parts = msgpack.unpackb(body)
+            index, term, timestamp_ms, membership, parts = msgpack.unpackb(body)
             manifest = cls(
-                Applied(int(index), int(term), int(stamp_ms)),
+                Applied(int(index), int(term), int(timestamp_ms)),
                 Membership.decode(membership),
                 tuple(Part(str(name), int(size), int(crc)) for name, size, crc in parts),
             )
@@ -88,7 +88,7 @@ class Checkpoint:
         self.id = snapshot_id
         self.index = manifest.applied.index
         self.term = manifest.applied.term
-        self.stamp_ms = manifest.applied.stamp_ms
+        self.timestamp_ms = manifest.applied.timestamp_ms
         self.membership = manifest.membership
         self._disk = disk
         self.directory = directory

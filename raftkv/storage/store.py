@@ -288,7 +288,7 @@ class Store:
         changes: Changes,
         index: int,
         term: int,
-        stamp_ms: int,
+        timestamp_ms: int,
         membership: Membership | None = None,
         level: Level | None = None,
         halt: Halt | None = None,
@@ -297,7 +297,7 @@ class Store:
 
         Give `membership`, `level` or `halt` if the entry sets it.
         """
-        changes[APPLIED_KEY] = _APPLIED_ROW.pack(ROW_VERSION, index, term, stamp_ms)
+        changes[APPLIED_KEY] = _APPLIED_ROW.pack(ROW_VERSION, index, term, timestamp_ms)
         if membership is not None:
             changes[MEMBERSHIP_KEY] = membership.encode()
         if level is not None:

@@ -104,7 +104,7 @@ class Peer(Server):
         for entry in queue:
             self.take(entry)
             if self.rig.snapshots and (entry.index + 1) % SNAPSHOT_ENTRIES == 0:
-                snapshot = (entry, encode_body([entry.index, entry.stamp_ms, self.commands]))
+                snapshot = (entry, encode_body([entry.index, entry.timestamp_ms, self.commands]))
         if queue:
             raft.applied(queue[-1].index)
         if snapshot is not None:
@@ -125,7 +125,7 @@ class Peer(Server):
         """Keep the state as of `entry`, then forget the log up to it."""
         disk = self.disk
         index = entry.index
-        disk.engine = [(index, entry.term, entry.stamp_ms, body, raft.membership)]
+        disk.engine = [(index, entry.term, entry.timestamp_ms, body, raft.membership)]
         raft.compact(index)
         del disk.entries[: index - disk.start_index]
         disk.start_index, disk.start_term = index, entry.term
@@ -152,7 +152,7 @@ class Peer(Server):
         self.commands = self.rig.check_snapshot(complete.index, body)
         self.stream_index = complete.index
         self.apply_queue = []
-        stamp_ms: int = decode_body(body)[1]
+        timestamp_ms: int = decode_body(body)[1]
         disk = self.disk
         for persist in self.syncing:  # the reset of the WAL comes behind what was queued, and makes it void
             persist.hard_state, persist.entries = None, ()
@@ -160,9 +160,9 @@ class Peer(Server):
         disk.start_index, disk.start_term = complete.index, complete.index_term
         disk.start_membership = complete.membership
         disk.entries = []
-        disk.engine = [(complete.index, complete.index_term, stamp_ms, body, complete.membership)]
+        disk.engine = [(complete.index, complete.index_term, timestamp_ms, body, complete.membership)]
         self.rig.installed += 1
-        raft.snapshot_installed(complete.snapshot_id, self.rig.now_ms, stamp_ms=stamp_ms)
+        raft.snapshot_installed(complete.snapshot_id, self.rig.now_ms, timestamp_ms=timestamp_ms)
 
 
 class Rig(Cluster):

@@ -147,9 +147,9 @@ class Raw:
         self._shards = clerk.rig.shards
 
     def command(
-        self, op: int, key: bytes, *args: Any, seq: int = 1, first_unacked: int = 1, stamp_ms: int = 0
+        self, op: int, key: bytes, *args: Any, seq: int = 1, first_unacked: int = 1, timestamp_ms: int = 0
     ) -> list[Any]:
-        return [op, shard_of(key, self._shards), self.client_id, seq, first_unacked, stamp_ms, key, *args]
+        return [op, shard_of(key, self._shards), self.client_id, seq, first_unacked, timestamp_ms, key, *args]
 
     async def open(self) -> None:
         self.channel = await Channel.open(self.address, Hello.of_client())

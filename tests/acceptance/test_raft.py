@@ -620,7 +620,9 @@ def test_the_safety_checker_notices() -> None:
         with pytest.raises(InvariantViolation, match="AppliedInOrder"):
             peer.take(entry)
         with pytest.raises(InvariantViolation, match="StateMachineSafety"):
-            rig.check_applied(peer, Entry.make(entry.term, entry.index, EntryKind.COMMANDS, entry.stamp_ms, b"other"))
+            rig.check_applied(
+                peer, Entry.make(entry.term, entry.index, EntryKind.COMMANDS, entry.timestamp_ms, b"other")
+            )
         index, _, _, body, _ = peer.disk.engine[0]
         commands = rig.check_snapshot(index, body)
         for wrong in ([index, 0, commands[:-1]], [index, 0, [*commands, b"other"]], [index - 1, 0, commands]):

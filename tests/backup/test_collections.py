@@ -78,8 +78,8 @@ class Target(BackupClient):
     def of(self, key: bytes) -> Replica[KvMachine]:
         return self.groups[MAP.owners[shard_of(key, MAP.shards)]]
 
-    def operate(self, key: bytes, *operations: Operation, stamp_ms: int = FLOOR_MS) -> None:
-        client = Client(self.of(key).index, shards=MAP.shards, stamp_ms=stamp_ms)
+    def operate(self, key: bytes, *operations: Operation, timestamp_ms: int = FLOOR_MS) -> None:
+        client = Client(self.of(key).index, shards=MAP.shards, timestamp_ms=timestamp_ms)
         assert self.of(key).run_one(client.command(OPERATE, key, encode_operations(list(operations))))[0] == OK
 
     def rows(self, kinds: bytes = b"") -> dict[bytes, bytes]:
@@ -199,8 +199,8 @@ def test_a_cancelled_restore_leaves_no_pages() -> None:
 def test_the_orphans_of_the_target_are_not_adopted() -> None:
     source, used, fresh = Source(), Target(), Target()
     source.operate(QUEUE, *filling(op.LIST, 40))
-    used.operate(QUEUE, *filling(op.LIST, 80), stamp_ms=0)
-    used.operate(QUEUE, [op.DELETE], stamp_ms=0)
+    used.operate(QUEUE, *filling(op.LIST, 80), timestamp_ms=0)
+    used.operate(QUEUE, [op.DELETE], timestamp_ms=0)
     orphaned = used.rows(KIND_OWNER)
     used.restore(source)
     fresh.restore(source)

@@ -267,7 +267,7 @@ class FakeCluster:
             server.rules.append(rule)
 
     def write(self, gid: int, command: list[Any]) -> list[Any]:
-        op, shard, client_id, seq, first_unacked, _stamp, key, *args = command
+        op, shard, client_id, seq, first_unacked, _timestamp, key, *args = command
         if self.shard_map.owner(shard) != gid:
             raise errors.WrongGroup(self.shard_map.num, -1)
         known = self.replies.get((shard, client_id, seq))

@@ -70,7 +70,7 @@ def test_a_transaction_keeps_an_absent_key_while_others_expire() -> None:
             await txn.lock(A)
             pass_by(cluster, 1_000)
             for machine in cluster.machines.values():
-                for shard in machine.machine.keyspace.expiry.due_shards(machine.stamp_ms):
+                for shard in machine.machine.keyspace.expiry.due_shards(machine.timestamp_ms):
                     assert machine.run_one([PURGE, shard, 10]) == [0, 1]
             assert await txn.get(A) is None
             await txn.put(A, b"1")

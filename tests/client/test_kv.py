@@ -288,21 +288,21 @@ def test_an_abandoned_seq_is_acknowledged_so_that_it_can_not_apply_later() -> No
     with_cluster(run)
 
 
-def test_an_expired_first_attempt_begins_again_with_a_new_stamp() -> None:
+def test_an_expired_first_attempt_begins_again_with_a_new_timestamp() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             await kv.get(key_of(1))
             cluster.cluster_time_ms = 9_000_000
             cluster.groups[1][0].rules.append(on_verb(Verb.WRITE, first(1, refusing(errors.Expired("old")))))
             await kv.put(key_of(1), b"x")
-            stamps = [asked.command[5] for asked in cluster.asked(Verb.WRITE)]
-            assert stamps == [1_000, 9_000_000]
+            timestamps = [asked.command[5] for asked in cluster.asked(Verb.WRITE)]
+            assert timestamps == [1_000, 9_000_000]
             assert len({asked.command[3] for asked in cluster.asked(Verb.WRITE)}) == 1
 
     with_cluster(run)
 
 
-def test_an_expired_retry_is_unknown_and_keeps_its_stamp() -> None:
+def test_an_expired_retry_is_unknown_and_keeps_its_timestamp() -> None:
     async def run(cluster: FakeCluster) -> None:
         faults = [first(1, apply_and_reset), first(9, refusing(errors.Expired("old")))]
         for fault in faults:

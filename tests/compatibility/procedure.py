@@ -29,7 +29,7 @@ HOST = "127.0.0.1"
 DAY_S = 86_400
 DATA = {f"app/data/{number:03}": f"{number}." * 100 for number in range(500)}
 TTLS_S = {f"app/ttl/{ttl_s}/{number}": ttl_s for ttl_s in (10, 30, 60, DAY_S) for number in range(6)}
-STAMP_ERROR_S = 0.002
+TIMESTAMP_ERROR_S = 0.002
 """A log timestamp is rounded down to a millisecond, and uvloop's conversion to seconds and back can lose another."""
 MISSED_DEADLINE = re.compile("is silent|can't check the cluster key|could not take a consistent snapshot")
 """The errors of `upgrade`, `auth on` and `backup` if a daemon responds too late."""
@@ -155,7 +155,7 @@ class ExpiringKeys:
             found = kv.get(key)
             left_s = found.ttl_s if found else 0
             delay_s = time.monotonic() + left_s - deadline_s
-            assert delay_s > -STAMP_ERROR_S, f"{key} expires {-delay_s} s early"
+            assert delay_s > -TIMESTAMP_ERROR_S, f"{key} expires {-delay_s} s early"
             assert left_s <= self._left_s[key], f"the TTL of {key} rose from {self._left_s[key]} to {left_s} s"
             self._left_s[key] = left_s
             delays_s += [delay_s] if found else []

@@ -125,7 +125,7 @@ class Rig:
             start_membership=store.membership,
             entries=store.entries,
             applied_index=store.applied.index,
-            stamp_ms=store.applied.stamp_ms,
+            timestamp_ms=store.applied.timestamp_ms,
             is_doubtful=store.wal.is_doubtful,
         )
         options = DaemonOptions("controller", 0, "rig:1", {0: "rig:1"}, "data")

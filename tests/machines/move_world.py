@@ -189,7 +189,7 @@ class World:
             value = rng.randbytes(rng.choice((1, 3, 40)))
             arguments: dict[int, list[Any]] = {PUT: [value, None], APPEND: [value], DELETE: [], CAS: [b"", value]}
             args = arguments[kind]
-            writer.client.stamp_ms = self.cluster_time_ms
+            writer.client.timestamp_ms = self.cluster_time_ms
             writer.open = writer.client.command(kind, key, *args)
         command = writer.open
         shard = command[1]

@@ -110,8 +110,8 @@ class Sender:
         seq = self.seqs[shard] = self.seqs.get(shard, 0) + 1
         if rng.random() < 0.5:
             self.acked[shard] = max(self.acked.get(shard, 0), seq - 1 - rng.randrange(4))
-        stamp_ms = max(0, now_ms - rng.choice([0, 0, 100, 2_000, 6_000]) + rng.choice([0, 0, 500]))
-        command = [op, shard, self.client_id, seq, self.acked.get(shard, 0) + 1, stamp_ms, *args]
+        timestamp_ms = max(0, now_ms - rng.choice([0, 0, 100, 2_000, 6_000]) + rng.choice([0, 0, 500]))
+        command = [op, shard, self.client_id, seq, self.acked.get(shard, 0) + 1, timestamp_ms, *args]
         self.sent.append(command)
         return list(command)
 

@@ -103,7 +103,7 @@ class Replica(Generic[M]):
         self.machine = machine
         self.engine = DictEngine()
         self.index = 0
-        self.stamp_ms = 0
+        self.timestamp_ms = 0
         machine.load(self.engine)
 
     def apply(self, entry: Entry, commands: Sequence[Any] | None = None) -> list[list[Any]]:
@@ -115,7 +115,7 @@ class Replica(Generic[M]):
 
     def entry(self, commands: Sequence[Any], kind: int = EntryKind.COMMANDS) -> Entry:
         self.index += 1
-        return Entry.make(1, self.index, kind, self.stamp_ms, encode(commands))
+        return Entry.make(1, self.index, kind, self.timestamp_ms, encode(commands))
 
     def run(self, *commands: Any) -> list[list[Any]]:
         """Apply the commands as one entry, from their encoded form."""
@@ -134,17 +134,17 @@ class Replica(Generic[M]):
         self.machine.validate(self.decode(command), expected)
 
     def tick(self, advance_ms: int) -> None:
-        self.stamp_ms += advance_ms
+        self.timestamp_ms += advance_ms
         self.apply(self.entry([], EntryKind.TICK))
 
 
 class Client:
     """A client that numbers its commands for each shard, as the SDK does. One is in flight unless told otherwise."""
 
-    def __init__(self, name: int, *, shards: int = 10, stamp_ms: int = 0) -> None:
+    def __init__(self, name: int, *, shards: int = 10, timestamp_ms: int = 0) -> None:
         self.client_id = name.to_bytes(16, "big")
         self.shards = shards
-        self.stamp_ms = stamp_ms
+        self.timestamp_ms = timestamp_ms
         self._seqs: dict[int, int] = {}
 
     def command(
@@ -154,7 +154,7 @@ class Client:
         shard: int | None = None,
         seq: int | None = None,
         first_unacked: int | None = None,
-        stamp_ms: int | None = None,
+        timestamp_ms: int | None = None,
     ) -> list[Any]:
         """Return the next command of this client. `shard` defaults to that of the key, which is `args[0]`."""
         if shard is None:
@@ -168,7 +168,7 @@ class Client:
             self.client_id,
             seq,
             seq if first_unacked is None else first_unacked,
-            self.stamp_ms if stamp_ms is None else stamp_ms,
+            self.timestamp_ms if timestamp_ms is None else timestamp_ms,
             *args,
         ]
 

@@ -50,7 +50,7 @@ class Counters(Group):
     def __init__(self, gid: int = 1) -> None:
         super().__init__(gid, 1, 2)
         self.machine.set_level(Incr.since)
-        self.stamp_ms = 5_000
+        self.timestamp_ms = 5_000
         self.client = Client(gid)
 
     def write(self, op: int, *args: Any) -> list[Any]:

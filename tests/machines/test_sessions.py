@@ -185,7 +185,7 @@ def test_engine_bytes_per_client() -> None:
     replica.run(Client(0).command(PUT, KEY, b"v" * CAS_CURRENT_BYTES_MAX, None))
     clients = 1000
     for number in range(1, clients + 1):
-        client = Client(number, stamp_ms=2**40)
+        client = Client(number, timestamp_ms=2**40)
         for _ in range(3):
             replica.run(
                 client.command(APPEND, b"{k}2", b"x"),
@@ -275,15 +275,15 @@ def test_the_cache_counts_replies_too() -> None:
 def test_a_request_older_than_the_lifetime_is_refused() -> None:
     replica, client = kv_replica(), Client(1)
     replica.run(cluster_time_command(2 * HOUR_MS))
-    assert replica.run_one(client.command(APPEND, KEY, b"x", stamp_ms=HOUR_MS - 1)) == TOO_OLD
+    assert replica.run_one(client.command(APPEND, KEY, b"x", timestamp_ms=HOUR_MS - 1)) == TOO_OLD
     assert not session_rows(replica), "nothing is recorded"
-    assert replica.run_one(client.command(APPEND, KEY, b"x", seq=1, stamp_ms=HOUR_MS)) == [0, 1]
+    assert replica.run_one(client.command(APPEND, KEY, b"x", seq=1, timestamp_ms=HOUR_MS)) == [0, 1]
 
 
 def test_an_evicted_session_is_not_taken_for_a_new_client() -> None:
     """When the row is gone, a retry is refused, never applied blindly."""
     replica, client = kv_replica(), Client(1)
-    command = client.command(APPEND, KEY, b"x", stamp_ms=5)
+    command = client.command(APPEND, KEY, b"x", timestamp_ms=5)
     assert replica.run_one(command) == [0, 1]
     replica.run(cluster_time_command(HOUR_MS + 5))
     assert replica.run_one(command) == [0, 1], "at the horizon the session is still there"
@@ -293,15 +293,15 @@ def test_an_evicted_session_is_not_taken_for_a_new_client() -> None:
     replica.machine.load(replica.engine)
     assert replica.run_one(command) == TOO_OLD
     assert value_of(replica) == b"x"
-    assert replica.run_one(client.command(APPEND, KEY, b"y", stamp_ms=HOUR_MS)) == [0, 2], "it may go on"
+    assert replica.run_one(client.command(APPEND, KEY, b"y", timestamp_ms=HOUR_MS)) == [0, 2], "it may go on"
     assert replica.run_one(command) == TOO_OLD
 
 
-def test_a_row_lives_by_its_highest_stamp() -> None:
+def test_a_row_lives_by_its_highest_timestamp() -> None:
     """An old retry, arriving last, must not shorten the life of what came before it."""
     replica, client = kv_replica(), Client(1)
-    old = client.command(APPEND, KEY, b"1", first_unacked=1, stamp_ms=5)
-    young = client.command(APPEND, KEY, b"2", first_unacked=1, stamp_ms=1000)
+    old = client.command(APPEND, KEY, b"1", first_unacked=1, timestamp_ms=5)
+    young = client.command(APPEND, KEY, b"2", first_unacked=1, timestamp_ms=1000)
     replica.run(young, old)
     replica.run(cluster_time_command(HOUR_MS + 500))
     assert len(session_rows(replica)) == 1
@@ -312,18 +312,18 @@ def test_a_row_lives_by_its_highest_stamp() -> None:
 def test_lifetime_is_configurable() -> None:
     replica = kv_replica(session_lifetime_ms=100)
     replica.run(cluster_time_command(200))
-    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=99)) == TOO_OLD
-    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=100)) == [0, 1]
+    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", timestamp_ms=99)) == TOO_OLD
+    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", timestamp_ms=100)) == [0, 1]
 
 
-def test_a_shard_that_began_again_refuses_older_stamps() -> None:
+def test_a_shard_that_began_again_refuses_older_timestamps() -> None:
     """The stamp floor is written into the meta row by hand; it is set when all shards were given up before."""
     replica = kv_replica()
     row = replica.engine.rows[meta_key(SHARD)]
     replica.engine.rows[meta_key(SHARD)] = pack_meta(*unpack_meta(row)._replace(min_timestamp_ms=70))
     replica.machine.load(replica.engine)
-    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=69)) == TOO_OLD
-    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", stamp_ms=70)) == [0, 1]
+    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", timestamp_ms=69)) == TOO_OLD
+    assert replica.run_one(Client(1).command(APPEND, KEY, b"x", timestamp_ms=70)) == [0, 1]
 
 
 # ---- the sweep
@@ -334,11 +334,11 @@ def test_the_sweep_is_bounded_and_goes_on_from_its_cursor(monkeypatch: pytest.Mo
     replica, twin = kv_replica(), kv_replica()
     clients = [Client(number) for number in range(60)]
     for number, client in enumerate(clients):
-        stamp_ms = 10 if number % 3 else 2 * HOUR_MS
-        command = client.command(APPEND, b"%d" % number, b"x", stamp_ms=stamp_ms)
+        timestamp_ms = 10 if number % 3 else 2 * HOUR_MS
+        command = client.command(APPEND, b"%d" % number, b"x", timestamp_ms=timestamp_ms)
         replica.run(command)
         twin.run(command)
-    kept = {key: row for key, row in session_rows(replica).items() if Session.decode(row).highest_stamp_ms > 10}
+    kept = {key: row for key, row in session_rows(replica).items() if Session.decode(row).highest_timestamp_ms > 10}
     assert len(kept) == 20
     entries = 0
     while True:
@@ -356,17 +356,17 @@ def test_the_sweep_is_bounded_and_goes_on_from_its_cursor(monkeypatch: pytest.Mo
     assert entries == 9, "60 rows, 7 at a time"
     assert session_rows(replica) == kept
     for number, client in enumerate(clients):
-        retry = client.command(APPEND, b"%d" % number, b"x", seq=1, stamp_ms=10)
+        retry = client.command(APPEND, b"%d" % number, b"x", seq=1, timestamp_ms=10)
         assert replica.run_one(retry) == TOO_OLD, "whether its row is there or gone"
 
 
 def test_the_sweep_sees_what_its_own_entry_did() -> None:
     replica, client = kv_replica(), Client(1)
-    command = client.command(APPEND, KEY, b"x", stamp_ms=5)
+    command = client.command(APPEND, KEY, b"x", timestamp_ms=5)
     results = replica.run(command, cluster_time_command(HOUR_MS + 6), command)
     assert results == [[0, 1], [0, HOUR_MS + 6], TOO_OLD]
     assert not session_rows(replica)
-    renewed = client.command(APPEND, KEY, b"y", stamp_ms=HOUR_MS + 6)
+    renewed = client.command(APPEND, KEY, b"y", timestamp_ms=HOUR_MS + 6)
     assert replica.run(cluster_time_command(0), renewed, cluster_time_command(0), renewed)[1::2] == [[0, 2], [0, 2]]
     assert len(session_rows(replica)) == 1
 
@@ -375,11 +375,11 @@ def test_the_sweep_sees_what_its_own_entry_did() -> None:
 def test_a_swept_session_is_forgotten_by_the_cache(others: int) -> None:
     """Wherever it was cached: a client that comes back leaves the row that any new client would."""
     replica, client = kv_replica(cache_weight=4), Client(1)
-    replica.run(client.command(APPEND, KEY, b"x", stamp_ms=5))
+    replica.run(client.command(APPEND, KEY, b"x", timestamp_ms=5))
     for number in range(others):
-        replica.run(Client(100 + number).command(APPEND, KEY, b"y", stamp_ms=HOUR_MS))
+        replica.run(Client(100 + number).command(APPEND, KEY, b"y", timestamp_ms=HOUR_MS))
     replica.run(cluster_time_command(HOUR_MS + 6))
-    replica.run(client.command(APPEND, KEY, b"z", first_unacked=1, stamp_ms=HOUR_MS))
+    replica.run(client.command(APPEND, KEY, b"z", first_unacked=1, timestamp_ms=HOUR_MS))
     (row,) = [row for key, row in session_rows(replica).items() if client.client_id in key]
     assert list(Session.decode(row).replies) == [2]
 

@@ -133,7 +133,7 @@ def part(name: str, kind: type) -> Callable[..., Raft]:
         if name == "changes":
             node.changes = kind(node, state["start_membership"])
         elif name == "log":
-            node.log = kind(state["start_index"], state["start_term"], state["stamp_ms"], state["entries"])
+            node.log = kind(state["start_index"], state["start_term"], state["timestamp_ms"], state["entries"])
         elif name == "following":
             raft._following = kind(node)
             raft._handlers[AppendEntries] = raft._following.on_append

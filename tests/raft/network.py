@@ -121,7 +121,7 @@ class Server:
     def boot(self) -> None:
         assert self.raft is None
         disk = self.disk
-        index, term, stamp, digest, membership = disk.engine[0]
+        index, term, timestamp, digest, membership = disk.engine[0]
         self.incarnation += 1
         hard_state = disk.hard_state
         at = index - disk.start_index
@@ -151,7 +151,7 @@ class Server:
             start_membership=disk.start_membership,
             entries=tuple(disk.entries),
             applied_index=index,
-            stamp_ms=stamp,
+            timestamp_ms=timestamp,
             is_doubtful=disk.is_doubtful,
         )
         self.checker = ReplicaChecker(self.raft)
@@ -300,12 +300,12 @@ class Server:
         queue, self.apply_queue = self.apply_queue, []
         engine = self.disk.engine
         for entry in queue:
-            index, _, stamp, digest, membership = engine[-1]
+            index, _, timestamp, digest, membership = engine[-1]
             assert entry.index == index + 1, (entry.index, index)
             if entry.kind == EntryKind.MEMBERSHIP:
                 membership = Membership.decode(entry.data)
             digest = blake2b(digest + entry.encoded, digest_size=16).digest()
-            engine.append((entry.index, entry.term, max(stamp, entry.stamp_ms), digest, membership))
+            engine.append((entry.index, entry.term, max(timestamp, entry.timestamp_ms), digest, membership))
             self.cluster.applied(self, entry, digest)
         if queue:
             raft.applied(queue[-1].index)
@@ -371,9 +371,9 @@ class Server:
                 if cluster.rng.random() < 0.1:
                     raft.snapshot_unavailable(to, cluster.now_ms)
                     return
-                index, term, stamp, digest, membership = self.disk.engine[-1]
+                index, term, timestamp, digest, membership = self.disk.engine[-1]
                 del self.disk.engine[:-1]
-                body = index.to_bytes(8, "big") + digest.ljust(16, b"\0") + stamp.to_bytes(8, "big")
+                body = index.to_bytes(8, "big") + digest.ljust(16, b"\0") + timestamp.to_bytes(8, "big")
                 body += bytes(cluster.snapshot_padding_bytes)
                 snapshot_id = cluster.rng.randbytes(8)
                 self.offered[snapshot_id] = (to, body)
@@ -425,7 +425,7 @@ class Server:
         body = bytes(self.partial.pop(complete.snapshot_id))
         index = int.from_bytes(body[:8], "big")
         digest = body[8:24]
-        stamp = int.from_bytes(body[24:32], "big")
+        timestamp = int.from_bytes(body[24:32], "big")
         assert index == complete.index
         assert digest == cluster.digests[index], "the snapshot is not the state at its index"
         disk = self.disk
@@ -435,9 +435,9 @@ class Server:
         disk.start_membership = complete.membership
         disk.entries = []
         disk.hard_state = HardState(raft.term, raft.vote)
-        disk.engine = [(index, complete.index_term, stamp, digest, complete.membership)]
+        disk.engine = [(index, complete.index_term, timestamp, digest, complete.membership)]
         self.apply_queue = []
-        raft.snapshot_installed(complete.snapshot_id, cluster.now_ms, stamp_ms=stamp)
+        raft.snapshot_installed(complete.snapshot_id, cluster.now_ms, timestamp_ms=timestamp)
 
 
 class Cluster:

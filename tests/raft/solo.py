@@ -58,7 +58,7 @@ def follower(
         start_membership=Membership(tuple(voters), tuple(learners)),
         entries=kept,
         applied_index=start[0] if applied is None else applied,
-        stamp_ms=0,
+        timestamp_ms=0,
     )
 
 

@@ -52,16 +52,16 @@ def test_group_time_continues_from_the_last_entry_on_the_leaders_clock() -> None
     raft = follower(log=(last,))
     now_ms = leader(raft)
     taken_over_ms = raft.node.replication.base_ms
-    assert raft.stamp_ms >= 5_000_000
+    assert raft.timestamp_ms >= 5_000_000
     entry = raft.propose(b"x", now_ms + 700)
-    assert entry.stamp_ms == 5_000_000 + now_ms + 700 - taken_over_ms
-    assert raft.stamp_now(now_ms + 900) == 5_000_000 + now_ms + 900 - taken_over_ms
-    assert raft.propose(b"y", now_ms).stamp_ms >= entry.stamp_ms, "never backwards"
+    assert entry.timestamp_ms == 5_000_000 + now_ms + 700 - taken_over_ms
+    assert raft.timestamp_now(now_ms + 900) == 5_000_000 + now_ms + 900 - taken_over_ms
+    assert raft.propose(b"y", now_ms).timestamp_ms >= entry.timestamp_ms, "never backwards"
 
 
 def test_group_time_on_a_follower_is_the_last_entrys_timestamp() -> None:
     raft = follower(log=(Entry.make(1, 1, EntryKind.TICK, 77, b""),))
-    assert raft.stamp_now(10_000) == 77
+    assert raft.timestamp_now(10_000) == 77
 
 
 def test_group_time_continues_from_an_installed_snapshot() -> None:
@@ -70,10 +70,10 @@ def test_group_time_continues_from_an_installed_snapshot() -> None:
     drain(raft)
     raft.snapshot_stored(b"id", 1, 0)
     drain(raft)
-    raft.snapshot_installed(b"id", 0, stamp_ms=123_456)
+    raft.snapshot_installed(b"id", 0, timestamp_ms=123_456)
     drain(raft)
     leader(raft, matched=False)
-    assert raft.entries_from(6, 1)[0].stamp_ms >= 123_456
+    assert raft.entries_from(6, 1)[0].timestamp_ms >= 123_456
 
 
 def test_propose_keeps_the_entry_kind_and_memo() -> None:

@@ -101,7 +101,7 @@ def test_reset_restarts_the_log_at_the_snapshot() -> None:
     log.append(entries(1, first=3)[0])
     log.queue(1)
     log.reset(10, 4, 99)
-    assert (log.start_index, log.last_index, log.last_term, log.last_stamp_ms) == (10, 10, 4, 99)
+    assert (log.start_index, log.last_index, log.last_term, log.last_timestamp_ms) == (10, 10, 4, 99)
     log.persisted(1)
     assert log.stable_index == 10 and log.bytes == 0 and log.queue(2) == ()
 
@@ -185,7 +185,7 @@ def test_entry_encoding_round_trips(term: int, index: int, kind: EntryKind, data
     entry = Entry.make(term, index, kind, 5, data, memo=object())
     again = Entry.decode(entry.encoded)
     assert again == entry and hash(again) == hash(entry) and again.memo is None
-    assert (again.term, again.index, again.kind, again.stamp_ms, again.data) == (term, index, kind, 5, data)
+    assert (again.term, again.index, again.kind, again.timestamp_ms, again.data) == (term, index, kind, 5, data)
     assert entry.size_bytes == ENTRY_HEADER_BYTES + len(data)
 
 

@@ -524,11 +524,11 @@ def test_7_chunks_are_stored_in_order_and_the_state_is_reset_with_the_last_one()
     assert len(of(drain(raft), SnapshotChunkReceived)) == 1
     raft.snapshot_stored(b"id", 3, 0)
     assert of(drain(raft), SnapshotComplete) == [SnapshotComplete(b"id", 5, 2, Membership((1, 2, 3)))]
-    raft.snapshot_installed(b"id", 0, stamp_ms=77)
+    raft.snapshot_installed(b"id", 0, timestamp_ms=77)
     (reply,) = sent(drain(raft), SnapshotReply)
     assert reply.done and reply.match_index == 5
     assert (raft.start_index, raft.start_term, raft.last_index, raft.commit_index) == (5, 2, 5, 5)
-    assert raft.stamp_ms == 77
+    assert raft.timestamp_ms == 77
 
 
 def test_7_entries_after_a_snapshot_that_the_log_agrees_with_are_kept() -> None:

@@ -220,7 +220,7 @@ class Transcript:
             start_membership=disk.start_membership,
             entries=tuple(disk.entries),
             applied_index=disk.engine[-1][0],
-            stamp_ms=0,
+            timestamp_ms=0,
         )
         peer.checker = ReplicaChecker(peer.raft)
         self.checker.restarted(peer.replica, peer.raft.applied_index)
@@ -439,7 +439,7 @@ class Transcript:
                 for entry in action.entries:
                     if entry.kind == EntryKind.MEMBERSHIP:
                         membership = Membership.decode(entry.data)
-                peer.disk.engine = [(last.index, last.term, last.stamp_ms, b"", membership)]
+                peer.disk.engine = [(last.index, last.term, last.timestamp_ms, b"", membership)]
                 raft.applied(last.index)
             case ReadReady():
                 self.say(f"{me} read {action.first_id}…{action.last_id} ready at {action.index}")

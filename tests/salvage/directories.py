@@ -157,8 +157,8 @@ def lossy(taken: list[Any], gids: list[int], shards: Sequence[int] = (), kept: S
     return [op.CONFIG_LOST, taken[1], LOST_MS, gids, shards, kept]
 
 
-def put(key: bytes, value: bytes, stamp_ms: int = LOST_MS) -> list[Any]:
-    return Client(next(_SERIAL), shards=SHARDS, stamp_ms=stamp_ms).command(op.PUT, key, value, None)
+def put(key: bytes, value: bytes, timestamp_ms: int = LOST_MS) -> list[Any]:
+    return Client(next(_SERIAL), shards=SHARDS, timestamp_ms=timestamp_ms).command(op.PUT, key, value, None)
 
 
 def controllers(*commands: Sequence[Any]) -> Log:

@@ -121,7 +121,7 @@ class Workload:
 
     def __init__(self, replica: Replica, rng: random.Random) -> None:
         self._replica, self._rng = replica, rng
-        self._clients = [Client(number, shards=SHARDS, stamp_ms=LOST_MS) for number in (1, 2)]
+        self._clients = [Client(number, shards=SHARDS, timestamp_ms=LOST_MS) for number in (1, 2)]
         self._later: list[list[Any]] = []
 
     def put(self, key: bytes, size: int) -> list[Any]:

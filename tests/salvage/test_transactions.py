@@ -167,7 +167,9 @@ def test_prepared_operations_follow_the_verdict(
     other: str, stale: bool, verdict: str, pushes: int, compacted: bool
 ) -> None:
     jobs = [bytes([number]) * 600 for number in range(5)]
-    filled = Client(1, shards=2, stamp_ms=LOST_MS).command(op.OPERATE, A, encode_operations([[LIST_PUSH, 0, *jobs]]))
+    filled = Client(1, shards=2, timestamp_ms=LOST_MS).command(
+        op.OPERATE, A, encode_operations([[LIST_PUSH, 0, *jobs]])
+    )
     write = [encode_operations([[LIST_PUSH, 0, b"new"]]), digest_of([6])]
     one = group(0, 2, "").then(filled, [op.TXN_VOTE, TXID, 1, 1, [0, 1], [[0, [], [[A, write]]]]])
     two = group(1, 2, other)

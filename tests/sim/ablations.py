@@ -215,7 +215,7 @@ def session_not_in_the_batch(patch: pytest.MonkeyPatch) -> None:
 
 
 def duplicate_applied(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Session, "recall", lambda self, seq, first_unacked, stamp_ms, horizon_ms: None)
+    patch.setattr(Session, "recall", lambda self, seq, first_unacked, timestamp_ms, horizon_ms: None)
 
 
 def waiter_matched_by_index_only(patch: pytest.MonkeyPatch) -> None:

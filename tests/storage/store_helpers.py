@@ -65,7 +65,7 @@ class Machine:
         """Each entry sets one key of its own and one that all share."""
         for e in new:
             changes: Changes = {b"k%06d" % e.index: e.encoded, b"last": b"%d" % e.index}
-            store.meta_changes(changes, e.index, e.term, e.stamp_ms, membership)
+            store.meta_changes(changes, e.index, e.term, e.timestamp_ms, membership)
             store.engine.write(changes)
 
     async def log_and_apply(self, store: Store, first: int, last: int, term: int = 1) -> None:

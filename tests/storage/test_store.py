@@ -400,7 +400,7 @@ def test_a_checkpoint_says_what_it_holds_and_can_be_read_in_any_pieces(machine: 
     async def scenario() -> None:
         store, checkpoint = await checkpoint_of(machine)
         machine.apply(store, entries(13, 20))
-        assert (checkpoint.index, checkpoint.term, checkpoint.stamp_ms) == (12, 1, 12)
+        assert (checkpoint.index, checkpoint.term, checkpoint.timestamp_ms) == (12, 1, 12)
         assert checkpoint.membership == MEMBERS and len(checkpoint.id) == 16
         whole = await checkpoint.read(0, checkpoint.total_bytes + 100)
         assert len(whole) == checkpoint.total_bytes and whole.startswith(MAGIC)
@@ -637,7 +637,7 @@ def test_over_rocksdb_and_real_files(tmp_path: Path) -> None:
         await durable
         for e in new:
             changes: dict[bytes, bytes | None] = {b"k%06d" % e.index: e.data}
-            store.meta_changes(changes, e.index, e.term, e.stamp_ms)
+            store.meta_changes(changes, e.index, e.term, e.timestamp_ms)
             store.engine.write(changes)
 
     async def scenario() -> dict[bytes, bytes]:
@@ -693,7 +693,7 @@ async def main():
     def apply(entries):
         for e in entries:
             changes = {b"k%06d" % e.index: e.data}
-            store.meta_changes(changes, e.index, e.term, e.stamp_ms)
+            store.meta_changes(changes, e.index, e.term, e.timestamp_ms)
             store.engine.write(changes)
     applied = store.applied.index
     apply([e for e in store.entries if e.index > applied])

@@ -122,7 +122,9 @@ class Shortcut:
             if config_num is not None and _is_open(self._busy[first]):
                 session = sessions.of_shard(first.shard)
                 if (seq := session.try_begin(first)) is not None:
-                    command.stamp(first.shard, sessions.client_id, seq, session.first_unacked, router.cluster_time_ms)
+                    command.set_session(
+                        first.shard, sessions.client_id, seq, session.first_unacked, router.cluster_time_ms
+                    )
                     first.command = command.to_array()
                     result = self._send(first, config_num, started)
             try:

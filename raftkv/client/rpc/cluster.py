@@ -181,14 +181,14 @@ class Cluster:
         seq, has_failed = None, False
         if call.first is not None:  # the fast path holds the sequence number
             assert call.first.command is not None
-            command.stamp(*call.first.command[1:6])
+            command.set_session(*call.first.command[1:6])
             assert command.to_array() == call.first.command
         else:
             await router.freshen_cluster_time(call)
             seq = session.try_begin()
             if seq is None:
                 seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not complete")
-            command.stamp(shard, self.sessions.client_id, seq, session.first_unacked, router.cluster_time_ms)
+            command.set_session(shard, self.sessions.client_id, seq, session.first_unacked, router.cluster_time_ms)
         self._unsettled[call] = asyncio.current_task(self.caller.loop)
         try:
             try:

@@ -93,7 +93,7 @@ class LeaderTerm:
         """Log an entry that advances cluster time, if something waits for that or it is TICK_S late."""
         raft = self._replica.raft
         behind_ms = (
-            self._machine.cluster_time_at(raft.stamp_now(self._replica.now_ms())) - self._machine.cluster_time_ms
+            self._machine.cluster_time_at(raft.timestamp_now(self._replica.now_ms())) - self._machine.cluster_time_ms
         )
         if self._machine.wants_ticks or behind_ms >= TICK_S * 1000:
             self._replica.propose_tick()

@@ -34,5 +34,5 @@ async def control(
 
     Raise the controllers' refusal, or what `GroupCalls.ask` raises.
     """
-    command.stamp(CONTROLLERS_SHARD, rng.randbytes(ID_BYTES), 1, 1, cluster_time_ms)
+    command.set_session(CONTROLLERS_SHARD, rng.randbytes(ID_BYTES), 1, 1, cluster_time_ms)
     await calls.ask(CONTROLLERS_GID, controllers, ControlRequest(command.encode()))

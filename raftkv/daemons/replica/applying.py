@@ -207,7 +207,7 @@ class Applier:
         if prefetch is not None and prefetch.term == entry.term:
             return prefetch
         if self._store.waits.is_cold:
-            plan = self._machine.plan_reads(commands, entry.stamp_ms)
+            plan = self._machine.plan_reads(commands, entry.timestamp_ms)
             if plan.has_cursor and entry.index > self.index + 1:
                 return None
         else:
@@ -254,7 +254,7 @@ class Applier:
             results = [[OK, entry.index]]
             self._loop.call_soon(self._membership_applied)
         entry.memo = None  # the entry stays in the log, which needs only its bytes
-        self._store.meta_changes(view.changes, entry.index, entry.term, entry.stamp_ms, membership, level, halt)
+        self._store.meta_changes(view.changes, entry.index, entry.term, entry.timestamp_ms, membership, level, halt)
         return self._write(entry, view, results)
 
     def _write(self, entry: Entry, view: Overlay, results: list[Result]) -> bool:

@@ -279,8 +279,8 @@ class SnapshotTransfers:
                 self._fatal(last_words(f"{replica.name}: a snapshot could not be installed", error))
                 return
             self._state_replaced(action.index)
-            stamp_ms = replica.store.applied.stamp_ms
-            replica.raft.snapshot_installed(action.snapshot_id, replica.now_ms(), stamp_ms=stamp_ms)
+            timestamp_ms = replica.store.applied.timestamp_ms
+            replica.raft.snapshot_installed(action.snapshot_id, replica.now_ms(), timestamp_ms=timestamp_ms)
             self.installed += 1
             self.on_installed()
             log.info("%s: installed snapshot at index %d", replica.name, action.index)

@@ -70,7 +70,7 @@ class Purges:
 
     def _time_ms(self) -> int:
         """Return the time with which an entry would be stamped now, in ms. Keys expire by these stamps."""
-        return self._replica.raft.stamp_now(self._replica.now_ms())
+        return self._replica.raft.timestamp_now(self._replica.now_ms())
 
     def _look(self) -> None:
         self._timer = None

@@ -129,7 +129,7 @@ class ShardKvRole:
         """Without `shows_secrets`, the txids and keys of locks are left empty."""
         machine, replica, leader = self.machine, self.replica, self.leader
         now_ms = max(self._view.time_now_ms(), machine.cluster_time_ms)
-        group_ms = replica.raft.stamp_now(replica.now_ms())
+        group_ms = replica.raft.timestamp_now(replica.now_ms())
         in_doubt = machine.participants.in_doubt()
         coordinated = {(each.txid, each.coordinator) for each in in_doubt}
         return {

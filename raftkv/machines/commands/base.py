@@ -58,7 +58,7 @@ class SessionCommand(Command):
     first_unacked: Positive
     first_sent_ms: Number
 
-    def stamp(self, shard: int, client_id: bytes, seq: int, first_unacked: int, first_sent_ms: int) -> None:
+    def set_session(self, shard: int, client_id: bytes, seq: int, first_unacked: int, first_sent_ms: int) -> None:
         """Fill in the header of a command that was created with NO_SESSION."""
         self.shard = shard
         self.client_id = client_id

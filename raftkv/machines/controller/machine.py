@@ -249,9 +249,9 @@ class ShardMapMachine(SessionedMachine):
         backed_up_ms = self._restores.backed_up_ms
         return self._cluster_time_ms - backed_up_ms if backed_up_ms else None
 
-    def cluster_time_at(self, stamp_ms: int) -> int:
+    def cluster_time_at(self, timestamp_ms: int) -> int:
         """Convert an entry's timestamp to cluster time. The two differ after a restore."""
-        return stamp_ms + self._restores.ahead_ms
+        return timestamp_ms + self._restores.ahead_ms
 
     @property
     def wants_ticks(self) -> bool:
@@ -286,7 +286,7 @@ class ShardMapMachine(SessionedMachine):
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
         """Advance cluster time by the timestamp of any kind of entry. A tick also drops expired sessions."""
-        self._store_cluster_time(view, self.cluster_time_at(entry.stamp_ms))
+        self._store_cluster_time(view, self.cluster_time_at(entry.timestamp_ms))
         if entry.kind == EntryKind.TICK:
             self._sessions.sweep(view, [(_SESSION_PREFIX, prefix_end(_SESSION_PREFIX))], self._horizon_ms)
 
@@ -404,9 +404,9 @@ class ShardMapMachine(SessionedMachine):
         return self._restores.begin(view, command.backup_id, command.floor_ms, self._cluster_time_ms)
 
     def _end_restore(self, view: Overlay, command: RestoreEnd) -> Result:
-        stamp_ms = self._cluster_time_ms - self._restores.ahead_ms
+        timestamp_ms = self._cluster_time_ms - self._restores.ahead_ms
         result = self._restores.end(view, command.restore, command.is_complete, self._cluster_time_ms)
-        self._store_cluster_time(view, self.cluster_time_at(stamp_ms))
+        self._store_cluster_time(view, self.cluster_time_at(timestamp_ms))
         return result
 
     def _record_backup(self, view: Overlay, command: RecordBackup) -> Result:

@@ -207,8 +207,8 @@ class KvMachine(SessionedMachine):
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return self.planner.header_rows(commands)
 
-    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
-        return self.planner.for_commands(commands, stamp_ms)
+    def plan_reads(self, commands: Sequence[Command], timestamp_ms: int) -> ReadPlan:
+        return self.planner.for_commands(commands, timestamp_ms)
 
     def frozen(self) -> KvMachine:
         """Return a machine that answers reads from a pin of the current rows. No transaction may be prepared."""
@@ -242,8 +242,8 @@ class KvMachine(SessionedMachine):
         self.collections.entry_work_bytes = 0
         self.shards.history.begin_entry(entry.index)
         self.shards.journals.begin_entry()
-        if entry.stamp_ms > self.shards.time_ms:
-            self.shards.time_ms = entry.stamp_ms
+        if entry.timestamp_ms > self.shards.time_ms:
+            self.shards.time_ms = entry.timestamp_ms
         if entry.kind == EntryKind.HALT:
             self.participants.seal_votes(view, self._serving.values())
 

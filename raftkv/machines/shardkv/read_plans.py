@@ -239,8 +239,8 @@ class ReadPlanner:
         if shard is not None:
             rows.append(locate(shard, key))
 
-    def for_commands(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
-        """Plan an entry with the timestamp `stamp_ms`."""
+    def for_commands(self, commands: Sequence[Command], timestamp_ms: int) -> ReadPlan:
+        """Plan an entry with the timestamp `timestamp_ms`."""
         plan, budget = ReadPlan(self.header_rows(commands)), Budget()
         for command in commands:
             if isinstance(command, (ShardWrite, Set, Purge, Reap, Trim)):
@@ -255,7 +255,7 @@ class ReadPlanner:
                 elif isinstance(command, Trim):
                     _add_trim(plan, shard, command.prefix)
                 elif isinstance(command, Purge):
-                    self._add_purge(plan, shard, command.rows_max, stamp_ms)
+                    self._add_purge(plan, shard, command.rows_max, timestamp_ms)
                 else:
                     plan.has_cursor = True
                     plan.steps.append(partial(_add_reap, plan, shard, command.owner))
@@ -328,13 +328,13 @@ class ReadPlanner:
             plan.rows.append(shard.prefix + KIND_MARKS)
         plan.rows.append(marks_key(shard, self._shards.count, key))
 
-    def _add_purge(self, plan: ReadPlan, shard: Shard, rows_max: int, stamp_ms: int) -> None:
+    def _add_purge(self, plan: ReadPlan, shard: Shard, rows_max: int, timestamp_ms: int) -> None:
         due = self._shards.due.get(shard.number)
         plan.has_cursor = True
         if due is None:
             return
         start = expiry_key(shard.expiry_prefix, *due)
-        end = expiry_key(shard.expiry_prefix, max(0, stamp_ms + shard.clock_ms + 1), b"")
+        end = expiry_key(shard.expiry_prefix, max(0, timestamp_ms + shard.clock_ms + 1), b"")
 
         def add_keys(rows: RowSource) -> None:
             for index_key, _ in islice(rows.scan(start, end), min(rows_max, SCAN_PAIRS_MAX)):

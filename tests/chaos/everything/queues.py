@@ -114,8 +114,8 @@ def requeues_in(logs, epoch_s):
     """Return the time of each logged requeue, by key. `epoch_s` is the wall-clock time of the history's time 0."""
     requeues = defaultdict(list)
     for log in logs:
-        for stamp, count, key in REQUEUED.findall(log):
-            requeues[key.encode()] += [datetime.fromisoformat(stamp).timestamp() - epoch_s] * int(count)
+        for timestamp, count, key in REQUEUED.findall(log):
+            requeues[key.encode()] += [datetime.fromisoformat(timestamp).timestamp() - epoch_s] * int(count)
     return requeues
 
 

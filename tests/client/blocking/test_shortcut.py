@@ -321,7 +321,7 @@ def test_a_busy_server_gets_a_pause(kv: SyncRaftKV, leader: FakeServer, monkeypa
     assert next(pauses, None) is None
 
 
-def test_an_expired_write_gets_a_new_stamp(served: Served, kv: SyncRaftKV, leader: FakeServer) -> None:
+def test_an_expired_write_gets_a_new_timestamp(served: Served, kv: SyncRaftKV, leader: FakeServer) -> None:
     leader.rules.append(first(1, refusing(errors.Expired("too old"))))
     served.cluster.cluster_time_ms = 2_000
     assert kv.append(b"k", b"+") == 2

@@ -458,7 +458,7 @@ def test_a_wait_for_a_lock_times_out_with_locked() -> None:
         raw = Raw(client.clerk, leader)
         shard = shard_of(key, rig.shards)
         read = client.clerk.spawn(raw.request(Verb.READ, [1, 0, ReadOp.GET, shard, key]))
-        command = raw.command(1, key, b"v", None, stamp_ms=rig.controllers_machine().cluster_time_ms)
+        command = raw.command(1, key, b"v", None, timestamp_ms=rig.controllers_machine().cluster_time_ms)
         write = client.clerk.spawn(raw.write(command))
         rig.finish_all([read, write], LOCK_WAIT_S_MAX + 0.2)
         for task in (read, write):

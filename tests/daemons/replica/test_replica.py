@@ -116,11 +116,11 @@ def test_another_leaders_entry_at_the_same_index_is_not_taken_for_ours() -> None
     async def scenario() -> None:
         rig = await (await Rig(3).start()).lead()
         raft = rig.replica.raft
-        term, index, stamp = raft.term, raft.last_index, raft.stamp_ms
+        term, index, timestamp = raft.term, raft.last_index, raft.timestamp_ms
         prev_term = raft.last_term
         rig.put(1)
         await rig.until(lambda: raft.last_index == index + 1)
-        other = Entry.make(term + 1, index + 1, EntryKind.NOOP, stamp + 1, b"")
+        other = Entry.make(term + 1, index + 1, EntryKind.NOOP, timestamp + 1, b"")
         rig.replica.step(AppendEntries(term + 1, 2, index, prev_term, (other,), index + 1, 1))
         await rig.until(lambda: rig.replica.applied_index == index + 1)
         assert [type(result) for _, result in rig.answers] == [OutcomeUnknown]

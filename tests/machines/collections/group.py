@@ -30,7 +30,7 @@ class Kv:
 
     def __init__(self, level: int = COLLECTIONS_LEVEL) -> None:
         self.group = Group(1, 1)
-        self.group.stamp_ms = 5_000
+        self.group.timestamp_ms = 5_000
         self.machine.set_level(level)
         self.client = Client(1)
         self._txids = count(1)
@@ -71,7 +71,7 @@ class Kv:
         return {key: row for key, row in rows.items() if key[0] in kinds}
 
     def pass_time(self, ms: int) -> None:
-        self.group.stamp_ms += ms
+        self.group.timestamp_ms += ms
         assert self.group.run_one([PURGE, SHARD, 256])[0] == 0
 
     def orphans(self) -> list[bytes]:
@@ -110,7 +110,7 @@ class Kv:
         old, gid = self.group, self.machine.gid + 1
         new = Group(gid, *range(1, gid + 1))
         new.machine.set_level(self.machine.level)
-        new.stamp_ms = old.stamp_ms + 777_000
+        new.timestamp_ms = old.timestamp_ms + 777_000
         old.take(gid, gid)
         assert old.freeze(gid, gid, old.start_list(gid, gid)[1]) == [0]
         shard = self.shard

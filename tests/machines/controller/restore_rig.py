@@ -23,6 +23,6 @@ class Restoring(Controllers):
         assert self.send(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]
 
     def send(self, number: int, *fields: Any) -> list[Any]:
-        result = self.run_one(self.client.command(number, *fields, shard=-1, stamp_ms=self.machine.cluster_time_ms))
+        result = self.run_one(self.client.command(number, *fields, shard=-1, timestamp_ms=self.machine.cluster_time_ms))
         self.machine.load(self.engine)
         return result

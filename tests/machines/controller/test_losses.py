@@ -126,8 +126,8 @@ def test_a_lost_shard_is_recreated_empty_and_rejects_older_requests() -> None:
         assert read_key(group.machine, group.engine, SHARD, key) == (None, revision_after(LOST_MS))
         assert group.past_owners() == [], "earlier owners' copies are obsolete"
         group.reload()
-    assert group.run_one(client.command(PUT, key, b"late", None, stamp_ms=LOST_MS - 1))[0] == errors.Expired.code
-    _, version = group.run_one(client.command(PUT, key, b"new", None, stamp_ms=LOST_MS))
+    assert group.run_one(client.command(PUT, key, b"late", None, timestamp_ms=LOST_MS - 1))[0] == errors.Expired.code
+    _, version = group.run_one(client.command(PUT, key, b"new", None, timestamp_ms=LOST_MS))
     assert version == revision_after(LOST_MS) + 1, "no earlier version is reused"
 
 

@@ -443,15 +443,15 @@ def test_unknown_configurations() -> None:
     assert controllers.machine.config(-1) == controllers.machine.latest == controllers.machine.config(1)
 
 
-def test_cluster_time_is_the_stamp_of_what_was_applied_last() -> None:
+def test_cluster_time_is_the_timestamp_of_what_was_applied_last() -> None:
     controllers = Controllers()
     for advance_ms in (10_000, 0, 10_000):
         controllers.tick(advance_ms)
     assert controllers.machine.cluster_time_ms == 20_000
-    controllers.stamp_ms = 15_000
+    controllers.timestamp_ms = 15_000
     controllers.join(1)
     assert controllers.machine.cluster_time_ms == 20_000, "it never goes back"
-    controllers.stamp_ms = 25_000
+    controllers.timestamp_ms = 25_000
     controllers.apply(controllers.entry([], EntryKind.NOOP))
     controllers.machine.load(controllers.engine)
     assert controllers.machine.cluster_time_ms == 25_000
@@ -467,7 +467,7 @@ def test_a_retry_is_answered_from_the_session_until_it_expires() -> None:
     controllers.tick(HOUR_MS + 1)
     assert len(controllers.engine.rows) == rows, "map time came, the session row went"
     assert controllers.run_one(join)[0] == 9
-    fresh = Client(2, stamp_ms=HOUR_MS)
+    fresh = Client(2, timestamp_ms=HOUR_MS)
     assert controllers.run_one(fresh.command(JOIN, [[3, ADDRESS]], shard=-1)) == [0, 3]
 
 

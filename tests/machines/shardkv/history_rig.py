@@ -31,7 +31,7 @@ class Group(Replica[KvMachine]):
         self.machine.set_level(level)
         self.history = self.machine.shards.history
         self.history.floor = position_after(0)
-        self.client = Client(1, shards=1, stamp_ms=10)
+        self.client = Client(1, shards=1, timestamp_ms=10)
         self.run(config_command(one_group(owner, shards)))
 
     @property

@@ -94,7 +94,7 @@ class World:
         self.controllers = Controllers()
         self.controllers.join(1)
         self.group = Replica(KvMachine(1))
-        self.client = Client(7, stamp_ms=0)
+        self.client = Client(7, timestamp_ms=0)
         self.requests: list[tuple[int, int]] = []
         self.closed: set[int] = set()
         self.polls: list[tuple[int, int]] = []
@@ -124,13 +124,13 @@ class World:
         return True
 
     def write(self) -> None:
-        self.client.stamp_ms = self.controllers.machine.cluster_time_ms
+        self.client.timestamp_ms = self.controllers.machine.cluster_time_ms
         key = b"key-%d" % self.rng.randrange(2)
         if self.run(self.client.command(PUT, key, b"v", None)):
             self.live.add(key)
 
     def delete(self) -> None:
-        self.client.stamp_ms = self.controllers.machine.cluster_time_ms
+        self.client.timestamp_ms = self.controllers.machine.cluster_time_ms
         key = b"key-%d" % self.rng.randrange(2)
         if self.run(self.client.command(DELETE, key)):
             self.live.discard(key)

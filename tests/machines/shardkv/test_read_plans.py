@@ -16,7 +16,7 @@ def test_planning_has_no_effect(seed):
         replica.machine.set_level(PRESENT.highest)
     for entry in kv_entries(seed, 150, PRESENT.highest):
         commands = known_commands(planned.machine, entry)
-        plan = planned.machine.plan_reads(commands, entry.stamp_ms)
+        plan = planned.machine.plan_reads(commands, entry.timestamp_ms)
         for step in plan.steps:
             with suppress(RaftKVError):
                 step(planned.engine)

@@ -68,9 +68,9 @@ def test_a_restore_does_not_consume_the_time_to_live_of_keys() -> None:
 
 def test_requests_and_txids_from_before_the_restore_are_expired() -> None:
     replica = group(CLOSE, FILL, OPEN)
-    assert replica.run_one(Client(1, stamp_ms=FLOOR_MS - 1).command(op.PUT, b"k", b"v", None))[0] == EXPIRED
+    assert replica.run_one(Client(1, timestamp_ms=FLOOR_MS - 1).command(op.PUT, b"k", b"v", None))[0] == EXPIRED
     assert replica.machine.participants.is_expired(replica.machine.shards.serving[0], make_txid(FLOOR_MS - 1, bytes(8)))
-    _, version = replica.run_one(Client(2, stamp_ms=FLOOR_MS).command(op.PUT, b"k", b"v", None))
+    _, version = replica.run_one(Client(2, timestamp_ms=FLOOR_MS).command(op.PUT, b"k", b"v", None))
     assert VERSION < version < revision_after(FLOOR_MS + 1)
 
 

@@ -36,8 +36,8 @@ def _new_lines(path: Path, replica: str, latest: dict[str, Line], follow: bool) 
         if file.read(len(line.text)) != line.text:
             line = latest[replica] = Line(end=file.seek(0))
         while (text := file.readline()) and (text.endswith(b"\n") or not follow):
-            stamp = found[1] if (found := _TIME.match(text)) else line.time
-            line = latest[replica] = Line(stamp, replica, line.end + len(text), text)
+            timestamp = found[1] if (found := _TIME.match(text)) else line.time
+            line = latest[replica] = Line(timestamp, replica, line.end + len(text), text)
             yield line
 
 

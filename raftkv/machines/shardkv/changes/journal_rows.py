@@ -25,7 +25,7 @@ _FORMAT: Final = 0
 POSITION: Final = struct.Struct(">QI")
 _HEADER: Final = struct.Struct(">BBBBHQQQQQQ")
 _TXN: Final = struct.Struct(f">{ID_BYTES}sHQ")
-_STAMP_BYTES: Final = 8
+_TIMESTAMP_BYTES: Final = 8
 _new_tuple: Final = tuple.__new__
 _pack_header: Final = _HEADER.pack
 
@@ -174,4 +174,4 @@ def pair_of(row: bytes, header: Header) -> tuple[bytes, bytes]:
 
 def name_of(txid: bytes) -> bytes:
     """Return a transaction's name in journals: its timestamp, and a hash, because other users' txids are secret."""
-    return txid[:_STAMP_BYTES] + blake2b(txid, digest_size=ID_BYTES - _STAMP_BYTES).digest()
+    return txid[:_TIMESTAMP_BYTES] + blake2b(txid, digest_size=ID_BYTES - _TIMESTAMP_BYTES).digest()

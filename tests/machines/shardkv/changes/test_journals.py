@@ -33,7 +33,7 @@ class Retaining(Group):
             self.retain(prefix)
 
     def at(self, time_ms, wall_ms=None):
-        self.stamp_ms = time_ms
+        self.timestamp_ms = time_ms
         self.run([op.WALL_TIME, UNIX_US + 1000 * (time_ms if wall_ms is None else wall_ms), time_ms])
 
     def write(self, number, *fields):
@@ -52,7 +52,7 @@ class Retaining(Group):
             request = ReadJournal(
                 0, 0, prefix, rule, is_key, pages[-1].below if pages else below, 999, 1 << 20, **fields
             )
-            pages.append(read_journal(self.engine, self.shard, request, self.stamp_ms))
+            pages.append(read_journal(self.engine, self.shard, request, self.timestamp_ms))
         return pages
 
     def records(self, *arguments, **fields):
@@ -251,7 +251,7 @@ def test_trim_is_bounded_raises_the_floor_and_ignores_the_wall_clock():
 def test_records_age_from_their_own_time_while_cluster_time_is_not_logged():
     group = Retaining()
     group.at(10)
-    group.stamp_ms = 50_000
+    group.timestamp_ms = 50_000
     group.run([op.WALL_TIME, UNIX_US, 0], put(b"a"))  # a new leader that has never reached a controller
     group.run(cluster_time_command(50_500), [op.TRIM, 0, b"a", 50_500])
     assert len(group.records()) == 1

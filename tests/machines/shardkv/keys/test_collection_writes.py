@@ -277,7 +277,7 @@ def test_arbitrary_operations_never_raise_and_a_restarted_replica_writes_the_sam
     undecided: list[bytes] = []
     codes: Counter[int] = Counter()
     for _ in range(250):
-        kv.group.stamp_ms += rng.choice([0, 1, 100, 3_000])
+        kv.group.timestamp_ms += rng.choice([0, 1, 100, 3_000])
         entry = kv.group.entry([arbitrary_command(rng, kv, undecided) for _ in range(rng.choice([1, 3]))])
         if rng.random() < 0.5:
             restarted.restart()

@@ -1,4 +1,4 @@
-"""Key expiry, for which only the entries' timestamps count as time. `Replica.stamp_ms` is that of the next entry."""
+"""Key expiry, for which only the entries' timestamps count as time. `Replica.timestamp_ms` is that of the next entry."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Kv:
 
     def __init__(self, replica: Replica | None = None) -> None:
         self.replica = replica or kv_replica()
-        self.replica.stamp_ms = max(self.replica.stamp_ms, 5_000)
+        self.replica.timestamp_ms = max(self.replica.timestamp_ms, 5_000)
         self.client = Client(1)
 
     def run(self, op: int, *args: Any) -> list[Any]:
@@ -165,10 +165,10 @@ def test_a_key_whose_expiry_is_extended_has_one_index_row() -> None:
         kv.put(KEY, b"v", 100)
         kv.replica.tick(10)
         assert kv.index_rows() == 1
-        if kv.replica.machine.keyspace.expiry.due_shards(kv.replica.stamp_ms):
+        if kv.replica.machine.keyspace.expiry.due_shards(kv.replica.timestamp_ms):
             assert kv.purge() == 1
     kv.put(KEY, b"v", 5)
-    assert kv.due() == kv.replica.stamp_ms + 5, "sooner than before"
+    assert kv.due() == kv.replica.timestamp_ms + 5, "sooner than before"
     kv.replica.tick(5)
     assert kv.get()[0] is None
     kv.replica.tick(200)
@@ -266,7 +266,7 @@ def test_random_writes_purges_and_restarts_match_a_model(seed: int) -> None:
     kv = Kv()
     model: dict[bytes, tuple[bytes, int]] = {}
     for _ in range(400):
-        key, now_ms = rng.choice(KEYS[:6]), kv.replica.stamp_ms
+        key, now_ms = rng.choice(KEYS[:6]), kv.replica.timestamp_ms
         live = {known: it for known, it in model.items() if it[1] > now_ms}
         value, expires_ms = live.get(key, (b"", NEVER))
         kind = rng.randrange(9)
@@ -290,7 +290,7 @@ def test_random_writes_purges_and_restarts_match_a_model(seed: int) -> None:
             kv.replica.machine.load(kv.replica.engine)
         else:
             kv.replica.tick(rng.choice([0, 1, 10, 150]))
-        now_ms = kv.replica.stamp_ms
+        now_ms = kv.replica.timestamp_ms
         live = {known: it for known, it in model.items() if it[1] > now_ms}
         assert {known: kv.get(known)[0] for known in live} == {known: it[0] for known, it in live.items()}
         assert kv.scan() == sorted(live)
@@ -379,10 +379,10 @@ def test_malformed_expiring_writes_are_rejected() -> None:
 # ---- migrations
 
 
-def moved(source: Group, stamp_ms: int) -> Group:
+def moved(source: Group, timestamp_ms: int) -> Group:
     """Migrate SHARD to a group with a different group time, and return that group."""
     target = Group(2, 1, 2)
-    target.stamp_ms = stamp_ms
+    target.timestamp_ms = timestamp_ms
     (_, list_id) = source.start_list(2, 2)
     claim = (2, 2, 1, list_id)
     rows, cursor = source.machine.exports.pull(source.engine, SHARD, claim, b"")
@@ -401,17 +401,17 @@ def moved(source: Group, stamp_ms: int) -> Group:
     return target
 
 
-@pytest.mark.parametrize("stamp_ms", [0, 900_000])
-def test_the_remaining_time_migrates_with_the_shard(stamp_ms: int) -> None:
+@pytest.mark.parametrize("timestamp_ms", [0, 900_000])
+def test_the_remaining_time_migrates_with_the_shard(timestamp_ms: int) -> None:
     source = Group(1, 1, 2)
     kv = Kv(source)
     kv.put(KEY, b"v", 100)
     kv.put(OTHER, b"w", 10)
-    target = moved(source, stamp_ms)
-    there = Kv(target) if stamp_ms else None
+    target = moved(source, timestamp_ms)
+    there = Kv(target) if timestamp_ms else None
     assert read_key(target.machine, target.engine, SHARD, KEY) == (b"v", 1, 85, 5_100)
     assert read_key(target.machine, target.engine, SHARD, OTHER) == (None, 2 | EXPIRED_MARK)
-    assert target.machine.keyspace.expiry.next_due() == stamp_ms - 5
+    assert target.machine.keyspace.expiry.next_due() == timestamp_ms - 5
     target.machine = KvMachine(2)
     target.machine.load(target.engine)
     target.tick(84)
@@ -424,7 +424,7 @@ def test_the_remaining_time_migrates_with_the_shard(stamp_ms: int) -> None:
 
 def test_a_shard_without_expiring_keys_migrates_in_the_old_format() -> None:
     source = Group(1, 1, 2)
-    source.stamp_ms = 7_000
+    source.timestamp_ms = 7_000
     source.run_one(Client(1).command(PUT, KEY, b"v", None))
     target = moved(source, 9_000)
     assert source.engine.rows[meta_key(SHARD)][0] == target.engine.rows[meta_key(SHARD)][0] == 0

@@ -101,7 +101,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
 
     patch.setattr(support, "Overlay", Recording)
     patch.setattr(clearing, "FEW_KEYS_MAX", 1)
-    replica, client = kv_replica(config=one_group(shards=1)), Client(1, shards=1, stamp_ms=10)
+    replica, client = kv_replica(config=one_group(shards=1)), Client(1, shards=1, timestamp_ms=10)
     replica.machine.set_level(PRESENT.highest)
     applied = set()
 

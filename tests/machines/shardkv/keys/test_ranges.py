@@ -181,9 +181,9 @@ def test_slice_is_a_run_unless_a_row_remains_in_it(group: Filled, kept: str | No
     if kept == "locked":
         group.prepare([KEYS[3]], [])
     elif kept == "expired":
-        group.stamp_ms = 1_000
+        group.timestamp_ms = 1_000
         assert group.run_one(group.client.command(op.PUT_EXPIRING, KEYS[3], b"v", None, 1, 0))[0] == 0
-        group.stamp_ms = 2_000
+        group.timestamp_ms = 2_000
     view = Overlay(group.engine)
     [(_, (deleted, _, _), _)] = group.machine.apply(view, group.entry([group.slice()]))
     assert deleted == len(KEYS) - bool(kept)

@@ -493,8 +493,8 @@ def test_discarded_shards_leave_no_rows_and_are_recreated_empty() -> None:
     again.load(group.engine)
     for machine in (group.machine, again):
         assert machine.reads.get(group.engine, SHARD, key) == Found(None, 0)
-    assert group.run_one(client.command(PUT, key, b"late", None, stamp_ms=4_999))[0] == errors.Expired.code
-    assert group.run_one(client.command(PUT, key, b"new", None, stamp_ms=5_000)) == [0, 1]
+    assert group.run_one(client.command(PUT, key, b"late", None, timestamp_ms=4_999))[0] == errors.Expired.code
+    assert group.run_one(client.command(PUT, key, b"new", None, timestamp_ms=5_000)) == [0, 1]
 
 
 def test_discarding_shards_cancels_imports_exports_and_releases() -> None:

@@ -96,7 +96,7 @@ def test_a_yes_vote_locks_the_keys_and_blocks_reads_of_its_writes() -> None:
     assert value(replica, TWO) == (None, 0), "a read lock doesn't block reads"
     client = Client(1)
     for key in (ONE, TWO):
-        assert replica.run_one(client.command(PUT, key, b"v", None, stamp_ms=NOW_MS)) == [LOCKED, A]
+        assert replica.run_one(client.command(PUT, key, b"v", None, timestamp_ms=NOW_MS)) == [LOCKED, A]
         assert replica.run_one(prepare(B, part(key, b"b"))) == [CONFLICT, [key]]
     assert replica.run_one(prepare(B, part(TWO, version=0, write=False))) == [OK, YES], "read locks are shared"
     assert replica.machine.participants.writer_blocked_by(S1, ONE) == A
@@ -232,7 +232,7 @@ def test_an_explicit_lock_blocks_writers_but_not_readers() -> None:
     assert replica.run_one([TXN_LOCK, A, A, S1, [ONE]]) == [OK, [0]]
     assert replica.machine.participants.explicit_locks == 1
     assert value(replica, ONE) == (None, 0)
-    assert replica.run_one(Client(1).command(PUT, ONE, b"v", None, stamp_ms=NOW_MS)) == [LOCKED, A]
+    assert replica.run_one(Client(1).command(PUT, ONE, b"v", None, timestamp_ms=NOW_MS)) == [LOCKED, A]
     assert replica.run_one(prepare(B, part(ONE, b"b"))) == [CONFLICT, [ONE]]
     assert replica.run_one([TXN_COMMIT, A, [part(ONE, b"a", 0)]]) == [OK, [[S1, 1]]]
     assert replica.machine.participants.explicit_locks == 0
