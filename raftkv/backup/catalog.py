@@ -48,7 +48,7 @@ class Catalog:
         def age(manifest: Manifest) -> tuple[int, int, int]:
             # Only backup numbers always increase. An extracted stream has none, so its time decides its position.
             earlier = (other.number for other in found.values() if other.made_ms <= manifest.made_ms)
-            return manifest.number or max(earlier, default=0), manifest.made_ms, manifest.halt
+            return manifest.number or max(earlier, default=0), manifest.made_ms, manifest.write_barrier
 
         self.manifests = dict(sorted(found.items(), key=lambda item: age(item[1])))
 

@@ -25,9 +25,9 @@ from raftkv.protocol.requests.backups import (
     BackupDigest,
     BackupDrop,
     BackupGoOn,
-    BackupHalt,
     BackupPrepare,
     DigestState,
+    SetWriteBarrier,
 )
 from raftkv.storage.inspection import Section, decode_sections
 
@@ -125,7 +125,7 @@ class _Attempt:
             raise Unavailable("its group has no leader")
         await self._for_each(self._prepare)
         try:
-            if await self._client.backup(self._leader, BackupHalt(self._number)) != [0, True]:
+            if await self._client.backup(self._leader, SetWriteBarrier(self._number)) != [0, True]:
                 raise Unavailable("a backup holds the write barrier of its group")
         finally:
             await self._client.tell([self._leader], BackupGoOn(self._number))

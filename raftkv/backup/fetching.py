@@ -66,7 +66,9 @@ class Fetcher:
         deadline_s = loop.time() + self._client.timeout_s
         while True:
             try:
-                answer = await self._client.backup(copy.address, BackupRead(self.manifest.halt, offset, length))
+                answer = await self._client.backup(
+                    copy.address, BackupRead(self.manifest.write_barrier, offset, length)
+                )
             except Expired as error:
                 raise Unavailable(f"{error.reason}; it may have been restarted") from None
             except Unavailable:

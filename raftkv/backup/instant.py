@@ -30,7 +30,14 @@ from raftkv.protocol.levels import FLOOR, PRESENT
 from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.replies.restores import CLOSED
-from raftkv.protocol.requests.backups import IDLE_S, BackupDescribe, BackupDrop, BackupGoOn, BackupHalt, BackupPrepare
+from raftkv.protocol.requests.backups import (
+    IDLE_S,
+    BackupDescribe,
+    BackupDrop,
+    BackupGoOn,
+    BackupPrepare,
+    SetWriteBarrier,
+)
 from raftkv.protocol.users import Mode
 
 TRIES_MAX = 5
@@ -63,7 +70,7 @@ class Instant(NamedTuple):
 
     manifest: Manifest
     copies: tuple[Copy, ...]
-    halted_s: float
+    write_barrier_s: float
 
 
 @asynccontextmanager
@@ -92,7 +99,7 @@ async def take(client: BackupClient, stores: Sequence[str] = ()) -> AsyncIterato
             keeping.cancel()
             await attempt.drop_copies()
         if number < TRIES_MAX:
-            await asyncio.sleep(max(REST * attempt.halted_s, REST_S_MIN * number))
+            await asyncio.sleep(max(REST * attempt.write_barrier_s, REST_S_MIN * number))
     raise Unavailable(f"could not take a consistent snapshot in {TRIES_MAX} attempts: {reason}")
 
 
@@ -128,11 +135,11 @@ class _Attempt:
         self._loop = asyncio.get_running_loop()
         self._leaders: dict[Group, str] = {}
         self._copiers: dict[Group, str] = {}
-        self._halted: list[str] = []
+        self._at_write_barrier: list[str] = []
         """The leaders that have been asked to halt."""
-        self._halted_since_s: float | None = None
+        self._barrier_set_at_s: float | None = None
         self._number = 0
-        self.halted_s = 0.0
+        self.write_barrier_s = 0.0
 
     async def run(self, stores: Sequence[str], spared: int) -> Instant:
         """Raise RaftKVError if this try fails. The best `spared` replicas of each group make no copy, if others can."""
@@ -148,11 +155,11 @@ class _Attempt:
             [self._client.backup(at, BackupPrepare(self._number)) for at in self._copiers.values()], len(views)
         )
         try:
-            standing = await self._halt_all(controllers, others)
+            standing = await self._set_write_barriers(controllers, others)
             made_s = self._loop.time()
         finally:
-            were_halted = await self._go_on()
-        if not were_halted:
+            were_at_write_barrier = await self._go_on()
+        if not were_at_write_barrier:
             raise Unavailable("a group lost its leader, or released its write barrier before all groups were paused")
         copies = tuple(await gather_ordered([self._described(group, views[group]) for group in others], len(views)))
         _check_coordinators(standing, copies)
@@ -172,7 +179,7 @@ class _Attempt:
         exposed = [each["exposure"] for each in answers if "exposure" in each and each["exposure"]["listeners"]]
         if exposed and standing.auth.mode != Mode.ON and not any(each["open"] for each in exposed):
             manifest = manifest._replace(required_tls=True)
-        return Instant(manifest, copies, self.halted_s)
+        return Instant(manifest, copies, self.write_barrier_s)
 
     async def keep_copies(self) -> None:
         """Ask about the copies now and then, until cancelled: the last one may wait long for its turn to be read."""
@@ -201,14 +208,14 @@ class _Attempt:
                 raise Unavailable(f"no leader of {group} responds")
         return views
 
-    async def _halt_all(self, controllers: Group, others: Sequence[Group]) -> ConfigReply:
+    async def _set_write_barriers(self, controllers: Group, others: Sequence[Group]) -> ConfigReply:
         """Halt the controllers, so that the list of the groups can't change, and then all others at once.
 
         The shard map is read meanwhile, because every round trip here counts against the controllers' barrier.
         """
-        await self._halt(controllers)
-        self._halted_since_s = self._loop.time()
-        steps: list[Coroutine[Any, Any, Any]] = [self._read_map(controllers), *map(self._halt, others)]
+        await self._write_barrier(controllers)
+        self._barrier_set_at_s = self._loop.time()
+        steps: list[Coroutine[Any, Any, Any]] = [self._read_map(controllers), *map(self._write_barrier, others)]
         standing: ConfigReply = (await gather_ordered(steps, len(steps)))[0]
         if standing.restore.is_on:
             raise BackupError(f"{CLOSED}: back it up after the restore completes")
@@ -225,11 +232,11 @@ class _Attempt:
         except TimeoutError:
             raise Unavailable(f"{controllers} did not send the shard map within {answer_s:g} s") from None
 
-    async def _halt(self, group: Group) -> None:
-        self._halted.append(self._leaders[group])
+    async def _write_barrier(self, group: Group) -> None:
+        self._at_write_barrier.append(self._leaders[group])
         try:
             async with asyncio.timeout(answer_s := self._client.answer_s):
-                answer = await self._client.backup(self._leaders[group], BackupHalt(self._number))
+                answer = await self._client.backup(self._leaders[group], SetWriteBarrier(self._number))
         except TimeoutError:
             raise Unavailable(f"{group} did not set the write barrier within {answer_s:g} s") from None
         if answer != [0, True]:
@@ -237,9 +244,9 @@ class _Attempt:
 
     async def _go_on(self) -> bool:
         """Let all groups go on. Return whether all were halted until then."""
-        answers = await self._client.tell(self._halted[::-1], BackupGoOn(self._number))
-        if self._halted_since_s is not None:
-            self.halted_s = self._loop.time() - self._halted_since_s
+        answers = await self._client.tell(self._at_write_barrier[::-1], BackupGoOn(self._number))
+        if self._barrier_set_at_s is not None:
+            self.write_barrier_s = self._loop.time() - self._barrier_set_at_s
         return all(answer == [0, True] for answer in answers)
 
     async def _described(self, group: Group, view: View) -> Copy:

@@ -70,7 +70,7 @@ class Manifest(NamedTuple):
 
     cluster_id: str
     level: int
-    halt: int
+    write_barrier: int
     cluster_time_ms: int
     made_ms: int
     places: tuple[int, ...]
@@ -84,7 +84,7 @@ class Manifest(NamedTuple):
     @property
     def id(self) -> bytes:
         """16 bytes that no other backup has."""
-        moment = self.halt if self.salvage is None else checksum_of([self.places, self.groups])
+        moment = self.write_barrier if self.salvage is None else checksum_of([self.places, self.groups])
         return hashlib.sha256(f"{self.cluster_id}/{moment}".encode()).digest()[:16]
 
     @property
@@ -115,7 +115,7 @@ class Manifest(NamedTuple):
         backup = {
             "cluster_id": self.cluster_id,
             "level": self.level,
-            "halt": self.halt,
+            "halt": self.write_barrier,
             "map_time_ms": self.cluster_time_ms,
             "made_ms": self.made_ms,
             "places": self.places,

@@ -42,7 +42,7 @@ FORMATS: Final = (
     Since("storage.store.APPLIED_KEY", b"\x00applied"),
     Since("storage.store.MEMBERSHIP_KEY", b"\x00membership"),
     Since("storage.store.LEVEL_KEY", b"\x00level", 1),
-    Since("storage.store.HALT_KEY", b"\x00halt", 1),
+    Since("storage.store.WRITE_BARRIER_KEY", b"\x00halt", 1),
     Since("machines.rows.CONFIG_PREFIX", b"gc"),
     Since("machines.rows.HISTORY_KEY", b"gh"),
     Since("machines.rows.CONFIG_NUM_KEY", b"gn"),

@@ -21,7 +21,6 @@ from raftkv.protocol.limits import (
     STORE_NUMBER_MAX,
 )
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.raft.messages import (
@@ -38,6 +37,7 @@ from raftkv.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from raftkv.raft.write_barrier import WriteBarrier
 
 REQUEST_VOTE: Final = 20
 VOTE_REPLY: Final = 21
@@ -185,9 +185,9 @@ def _entry(encoded: Any) -> Entry:
         if entry.kind == EntryKind.LEVEL:
             check_item_count(entry.data)
             Level.decode(entry.data)
-        elif entry.kind == EntryKind.HALT:
+        elif entry.kind == EntryKind.WRITE_BARRIER:
             check_item_count(entry.data)
-            Halt.decode(entry.data)
+            WriteBarrier.decode(entry.data)
     except (ValueError, BadRequest) as error:
         raise Malformed(str(error)) from None
     if entry.kind == EntryKind.MEMBERSHIP:

@@ -32,8 +32,8 @@ class EntryKind(IntEnum):
     """No data. Its timestamp advances group time while no commands arrive, for example so that locks expire."""
     LEVEL = 4
     """An encoded cluster version (`Level`). Later entries may use its commands, limits and formats."""
-    HALT = 5
-    """An encoded write barrier (`Halt`). While one is set, no entry changes the state machine."""
+    WRITE_BARRIER = 5
+    """An encoded write barrier (`WriteBarrier`). While one is set, no entry changes the state machine."""
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +63,7 @@ class Entry:
         if len(encoded) < ENTRY_HEADER_BYTES:
             raise ValueError(f"entry of {len(encoded)} bytes is shorter than its header")
         term, index, kind, timestamp_ms = ENTRY_HEADER.unpack_from(encoded)
-        if kind > EntryKind.HALT:
+        if kind > EntryKind.WRITE_BARRIER:
             raise ValueError(f"entry {index} has unknown kind {kind}")
         return cls(term, index, kind, timestamp_ms, encoded)
 

@@ -58,7 +58,7 @@ class Findings:
         self.manifest = Manifest(
             cluster_id=selection.cluster_id.hex(),
             level=max(survivor.level for survivor in self.survivors),
-            halt=0,
+            write_barrier=0,
             cluster_time_ms=_latest_ms(latest),
             made_ms=made_ms,
             places=places,

@@ -27,7 +27,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.replies.losses import NOTHING_LOST, Losses
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.halt import Halt
+from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.salvage import metadata
 from raftkv.salvage.copies import DAMAGE, Copy, Unusable, Workspace, position_of, read_identity
 from raftkv.salvage.sources import Source
@@ -264,7 +264,7 @@ class Selection:
             raise Unusable("; ".join(copy.damage))
         if copy.holes.within(*metadata.METADATA):
             view, others = Overlay(engine), [each.engine for each in self.survivors]
-            store.level, store.halt = identity.level, Halt()
+            store.level, store.write_barrier = identity.level, WriteBarrier()
             if not metadata.reconstruct(view, copy.holes, others, store.level.encode(), store.applied.timestamp_ms):
                 raise Unusable("; ".join([*copy.damage, "its shard map is lost, so add a controller's directory"]))
             engine.write(view.changes, view.range_deletes)

@@ -30,9 +30,9 @@ from typing import NamedTuple
 from raftkv.protocol.levels import GROUND, MEMBERS_LEVEL, PRESENT, Release
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
-from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership
+from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.storage.boot import Applied, reconcile
 from raftkv.storage.checkpoint import CHECKSUM_BYTES_PER_S, SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join, name_of, parent_of
@@ -60,7 +60,7 @@ from raftkv.storage.wal.log import SEGMENT_BYTES, Wal, WalState
 from raftkv.storage.wal.recovery import Replay, recover
 
 APPLIED_KEY = b"\x00applied"
-HALT_KEY = b"\x00halt"
+WRITE_BARRIER_KEY = b"\x00halt"
 LEVEL_KEY = b"\x00level"
 MEMBERSHIP_KEY = b"\x00membership"
 ROW_VERSION = 1
@@ -73,7 +73,7 @@ class EngineCopy(NamedTuple):
     directory: str
     applied: Applied
     membership: Membership
-    halt: Halt
+    write_barrier: WriteBarrier
 
 
 class Store:
@@ -108,7 +108,7 @@ class Store:
         self.entries: list[Entry] = log.entries
         self.level = read_level(directory, engine)
         """The group's level (which commands and formats it may use) in the state that the engine contains."""
-        self.halt = read_halt(directory, engine)
+        self.write_barrier = read_write_barrier(directory, engine)
         """The group's last halt, and whether it lasts, in the state that the engine contains."""
         self._disk = disk
         self._directory = directory
@@ -291,7 +291,7 @@ class Store:
         timestamp_ms: int,
         membership: Membership | None = None,
         level: Level | None = None,
-        halt: Halt | None = None,
+        write_barrier: WriteBarrier | None = None,
     ) -> None:
         """Add to `changes` the rows by which the engine will know that it contains the state after entry `index`.
 
@@ -302,8 +302,8 @@ class Store:
             changes[MEMBERSHIP_KEY] = membership.encode()
         if level is not None:
             changes[LEVEL_KEY] = level.encode()
-        if halt is not None:
-            changes[HALT_KEY] = halt.encode()
+        if write_barrier is not None:
+            changes[WRITE_BARRIER_KEY] = write_barrier.encode()
 
     def form(self, membership: Membership, hard_state: HardState, done: Callable[[], None]) -> None:
         """Begin the group on this replica: store its first membership, and call `done` when the log has it durably.
@@ -388,12 +388,12 @@ class Store:
         with self._removed_on_error(directory):
             self._disk.make_directory(parent_of(directory))  # an operator may have removed it to free space
             await self.flush()
-            rows = await self.engine.checkpoint(directory, (APPLIED_KEY, MEMBERSHIP_KEY, HALT_KEY))
+            rows = await self.engine.checkpoint(directory, (APPLIED_KEY, MEMBERSHIP_KEY, WRITE_BARRIER_KEY))
             membership = _decode_membership(directory, rows[1])
             if membership is None:  # only the members of a group make copies
                 raise EngineFailed(directory, "Corruption: the copy lacks the membership row")
             return EngineCopy(
-                directory, _decode_applied(directory, rows[0]), membership, _decode_halt(directory, rows[2])
+                directory, _decode_applied(directory, rows[0]), membership, _decode_write_barrier(directory, rows[2])
             )
 
     async def checkpoint_of(self, copy: EngineCopy, on_read: OnRead | None = None) -> Checkpoint:
@@ -511,7 +511,7 @@ class Store:
         old_engine, old_number = self.engine, self._engine_number
         self.engine, self._engine_number, self._flushed = engine, number, manifest.applied
         engine.waits = self.waits
-        self.level, self.halt = level, read_halt(directory, engine)
+        self.level, self.write_barrier = level, read_write_barrier(directory, engine)
         durable = asyncio.get_running_loop().create_future()
 
         def done() -> None:
@@ -578,13 +578,13 @@ def read_level(path: str, engine: StorageEngine) -> Level:
         raise Corruption(path, 0, f"its cluster version row can't be read: {error}") from error
 
 
-def read_halt(path: str, engine: StorageEngine) -> Halt:
-    return _decode_halt(path, engine.get(HALT_KEY))
+def read_write_barrier(path: str, engine: StorageEngine) -> WriteBarrier:
+    return _decode_write_barrier(path, engine.get(WRITE_BARRIER_KEY))
 
 
-def _decode_halt(path: str, row: bytes | None) -> Halt:
+def _decode_write_barrier(path: str, row: bytes | None) -> WriteBarrier:
     try:
-        return Halt.decode(row) if row is not None else Halt()
+        return WriteBarrier.decode(row) if row is not None else WriteBarrier()
     except ValueError as error:
         raise Corruption(path, 0, f"its write barrier row can't be read: {error}") from error
 

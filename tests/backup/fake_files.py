@@ -13,7 +13,7 @@ from raftkv.backup.directory import Directory
 from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.storage.checkpoint import Part
 
-HALTS = itertools.count(1)
+WRITE_BARRIERS = itertools.count(1)
 
 
 class Files:
@@ -24,7 +24,13 @@ class Files:
         self._failing = failing
         parts = tuple(Part(name, 700 * len(name), zlib.crc32(name.encode() * 700)) for name in names)
         self.manifest = Manifest(
-            "c" * 32, 1, next(HALTS), 1_000, 1_800_000_000_000, (1,), (GroupFiles("shardkv", 1, 0, "5" * 32, parts),)
+            "c" * 32,
+            1,
+            next(WRITE_BARRIERS),
+            1_000,
+            1_800_000_000_000,
+            (1,),
+            (GroupFiles("shardkv", 1, 0, "5" * 32, parts),),
         )
 
     async def chunks(self, path: str) -> AsyncIterator[bytes]:

@@ -81,7 +81,7 @@ def manifest_names(directory: Directory) -> list[str]:
     return [path.name for path in directory.manifests()]
 
 
-def test_the_newest_backup_stays_although_its_halt_number_and_time_are_lower(directory: Directory) -> None:
+def test_the_newest_backup_stays_although_its_write_barrier_number_and_time_are_lower(directory: Directory) -> None:
     newest = Files("c")
     newest.manifest = newest.manifest._replace(made_ms=1)
     for files in (Files("a"), Files("b"), newest):

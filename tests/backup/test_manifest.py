@@ -17,7 +17,7 @@ from tests.backup.fake_files import Files, add, names
 
 GROUP = GroupFiles("shardkv", 1, 0, "5" * 32, (Part("a", 1, 2),))
 ORDINARY = Manifest("c" * 32, 1, 7, 1_000, 1_800_000_000_000, (1, 0), (GROUP,), 3)
-SALVAGED = ORDINARY._replace(halt=0, number=0, salvage=Salvaged((0,), (1,), ()))
+SALVAGED = ORDINARY._replace(write_barrier=0, number=0, salvage=Salvaged((0,), (1,), ()))
 FORMAT_1 = (
     f'{{"format": 1, "release": "{__version__}", '
     '"sha256": "601383e3a41ace2325e8bb4468515beb68e3feef1ac65105edf6b3fb81dd54f2", "backup": '
@@ -52,7 +52,7 @@ def test_salvages_with_other_contents_have_other_ids() -> None:
 
 def test_retention_neither_deletes_nor_counts_a_salvage(tmp_path: Path) -> None:
     directory, salvage = Directory(tmp_path), Files("s")
-    salvage.manifest = salvage.manifest._replace(halt=0, salvage=Salvaged((), (), ()))
+    salvage.manifest = salvage.manifest._replace(write_barrier=0, salvage=Salvaged((), (), ()))
     for files in (salvage, Files("a"), Files("b"), Files("c")):
         add(directory, files)
     assert (directory.prune(2), names(directory)) == (1, ["b", "c", "s"])

@@ -8,7 +8,7 @@ from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.backup.s3 import Objects
 from raftkv.storage.checkpoint import Part
 
-HALTS = itertools.count(1)
+WRITE_BARRIERS = itertools.count(1)
 
 
 class Files:
@@ -20,7 +20,7 @@ class Files:
             GroupFiles("shardkv", gid, 0, f"{gid:02x}" * 16, tuple(map(self._part, names)))
             for gid, names in enumerate(groups, 1)
         ]
-        self.manifest = Manifest("c" * 32, 4, next(HALTS), 1_000, 1_800_000_000_000, (1,), tuple(groups))
+        self.manifest = Manifest("c" * 32, 4, next(WRITE_BARRIERS), 1_000, 1_800_000_000_000, (1,), tuple(groups))
         self._parts = self.manifest.files
 
     def _part(self, name):

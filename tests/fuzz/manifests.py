@@ -23,7 +23,7 @@ def seeds():
     parts = Part("CURRENT", 16, 2), Part("000009.sst", 1000, 2**32 - 1)
     groups = GroupFiles("shardkv", 1, 0, "5" * 32, parts), GroupFiles("coordinator", 1, 2, "6" * 32, parts[:1])
     ordinary = Manifest("c" * 32, 1, 7, 1_000, 1_800_000_000_000, (1, 0), groups, 3)
-    for manifest in (ordinary, ordinary._replace(halt=0, number=0, salvage=Salvaged((0,), (1,), ()))):
+    for manifest in (ordinary, ordinary._replace(write_barrier=0, number=0, salvage=Salvaged((0,), (1,), ()))):
         encoded = manifest.encode()
         member = tarfile.TarInfo(stream.ANNOUNCEMENT)
         member.size = len(encoded)

@@ -347,7 +347,7 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
                 commands += [
                     spoil(rng, each) if rng.random() < 0.1 else each for each in journal_commands(rng, active, now_ms)
                 ]
-            kind = EntryKind.HALT if rng.random() < 0.02 else kind
+            kind = EntryKind.WRITE_BARRIER if rng.random() < 0.02 else kind
             now_ms += 3_600_000 * (index == entries * 4 // 5)
         data = msgpack.packb(commands) if kind == EntryKind.COMMANDS else b""
         if rng.random() < 0.01:

@@ -132,7 +132,7 @@ class Groups:
     def backup(self, coordinators: Replica[CoordinatorMachine]) -> Lists:
         """Log a write barrier at every group, and return what a restore of that state would contain."""
         for group in self.by_gid.values():
-            group.apply(group.entry([], EntryKind.HALT))
+            group.apply(group.entry([], EntryKind.WRITE_BARRIER))
         copies = [
             *(GroupFiles("shardkv", gid, 0, "", ()) for gid in GIDS),
             GroupFiles("coordinator", COORDINATORS, 0, "", ()),

@@ -94,7 +94,7 @@ SAMPLES = [
     (cluster.ListUsers(), 18, [1]),
     (cluster.FetchUsers(5), 18, [2, 5]),
     (cluster.Forwards(5), 18, [3, 5]),
-    (backups.BackupHalt(5), 14, [1, 5]),
+    (backups.SetWriteBarrier(5), 14, [1, 5]),
     (backups.BackupGoOn(5), 14, [2, 5]),
     (backups.BackupPrepare(5), 14, [3, 5]),
     (backups.BackupDescribe(5), 14, [4, 5]),

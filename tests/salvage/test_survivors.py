@@ -11,8 +11,8 @@ from raftkv.backup.clocks import floor_of
 from raftkv.backup.errors import BackupError
 from raftkv.machines.revisions import revision_after
 from raftkv.raft.entry import EntryKind
-from raftkv.raft.halt import Halt
 from raftkv.raft.membership import FIRST_GIVEN
+from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.salvage.findings import Findings
 from raftkv.storage.errors import EngineFailed
 from raftkv.storage.memory import MemoryEngine
@@ -146,8 +146,8 @@ def test_an_unreadable_shard_is_taken_from_the_next_directory(
 
 @pytest.mark.parametrize("is_released", [False, True])
 def test_commands_behind_a_write_barrier_have_no_effect(is_released: bool) -> None:
-    log = serving().then((EntryKind.HALT, Halt(7, True).encode()), put(A, b"refused"))
-    findings = salvage(log.then(*[(EntryKind.HALT, Halt(7).encode()), put(B, b"2")] * is_released))
+    log = serving().then((EntryKind.WRITE_BARRIER, WriteBarrier(7, True).encode()), put(A, b"refused"))
+    findings = salvage(log.then(*[(EntryKind.WRITE_BARRIER, WriteBarrier(7).encode()), put(B, b"2")] * is_released))
     assert pairs(findings) == ({A: b"1", B: b"2"} if is_released else {A: b"1"}) and findings.is_complete
 
 

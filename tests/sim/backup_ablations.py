@@ -16,7 +16,7 @@ from raftkv.client.admin.members import Group, look
 from raftkv.daemons.replica import backups
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.backups import Backups
-from raftkv.daemons.replica.halts import Halts
+from raftkv.daemons.replica.write_barriers import WriteBarriers
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv.transactions import decisions
 from raftkv.machines.commands.maintenance import RestoreOpen
@@ -54,63 +54,63 @@ MOVES = replace(
 
 def slow_client(patch: pytest.MonkeyPatch) -> None:
     """Who makes a backup halts the groups at different moments. That takes longer, and does no harm."""
-    halt = instant._Attempt._halt
+    write_barrier = instant._Attempt._write_barrier
 
     async def slowly(self: instant._Attempt, group: Group) -> None:
         await asyncio.sleep(0.1 * (group.gid % 4))
-        await halt(self, group)
+        await write_barrier(self, group)
 
-    patch.setattr(instant._Attempt, "_halt", slowly)
+    patch.setattr(instant._Attempt, "_write_barrier", slowly)
 
 
-def halted_groups_write(patch: pytest.MonkeyPatch) -> None:
+def groups_write_at_barrier(patch: pytest.MonkeyPatch) -> None:
     """A halt only says that there is one."""
     slow_client(patch)
-    patch.setattr(Applier, "is_halted", False)
+    patch.setattr(Applier, "is_at_write_barrier", False)
     patch.setattr(WriteQueue, "is_held", property(lambda self: False, lambda self, held: None), raising=False)
 
 
-def leaders_change_in_halts(patch: pytest.MonkeyPatch) -> None:
+def leaders_change_in_write_barriers(patch: pytest.MonkeyPatch) -> None:
     """Group 1 gets another leader as soon as it is halted, and the others are halted later. That does no harm."""
-    halt = instant._Attempt._halt
+    write_barrier = instant._Attempt._write_barrier
 
     async def and_hand_over(self: instant._Attempt, group: Group) -> None:
         if group.name not in ("controller", "1"):
             await asyncio.sleep(0.6)
-        await halt(self, group)
+        await write_barrier(self, group)
         if group.name == "1":
             await self._client.transfer(self._leaders[group])
             await asyncio.sleep(0.2)
             leader = (await look(self._client, group.addresses)).leader_address
-            self._halted[self._halted.index(self._leaders[group])] = leader or self._leaders[group]
+            self._at_write_barrier[self._at_write_barrier.index(self._leaders[group])] = leader or self._leaders[group]
 
-    patch.setattr(instant._Attempt, "_halt", and_hand_over)
+    patch.setattr(instant._Attempt, "_write_barrier", and_hand_over)
 
 
-def halt_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
+def write_barrier_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
     """Only the leader that has logged a halt keeps commands out."""
-    leaders_change_in_halts(patch)
-    propose, applied = Halts.propose, Halts.applied
-    terms: dict[Halts, int] = {}
+    leaders_change_in_write_barriers(patch)
+    propose, applied = WriteBarriers.propose, WriteBarriers.applied
+    terms: dict[WriteBarriers, int] = {}
 
-    def propose_and_remember(self: Halts, *arguments: Any) -> None:
+    def propose_and_remember(self: WriteBarriers, *arguments: Any) -> None:
         terms[self] = self._replica.raft.term
         propose(self, *arguments)
 
-    def hold_if_remembered(self: Halts) -> None:
+    def hold_if_remembered(self: WriteBarriers) -> None:
         applied(self)
         self._writes.is_held &= terms.get(self) == self._replica.raft.term
 
-    patch.setattr(Halts, "propose", propose_and_remember)
-    patch.setattr(Halts, "applied", hold_if_remembered)
-    patch.setattr(Applier, "is_halted", False)
+    patch.setattr(WriteBarriers, "propose", propose_and_remember)
+    patch.setattr(WriteBarriers, "applied", hold_if_remembered)
+    patch.setattr(Applier, "is_at_write_barrier", False)
 
 
 def copy_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
     """A replica applies on before it copies its state, and doesn't look which state it has copied."""
 
     async def make(self: Backups, number: int, copy: backups._Copy) -> EngineCopy:
-        async with self._replica.halts.stay_at(number, backups.WAIT_S):
+        async with self._replica.write_barriers.stay_at(number, backups.WAIT_S):
             if (machine := self._machine) is not None:
                 copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
         await asyncio.sleep(0.2 * self._store.identity.gid)
@@ -170,9 +170,9 @@ HISTORY = (
     "order-against-real-time", "cycle", "BankKeepsItsMoney", "RingStaysARing",
 )  # fmt: skip
 BACKUP_ABLATIONS = {
-    "writes applied during the write barrier": Ablation(halted_groups_write, BUSY, HISTORY, 20, slow_client),
+    "writes applied during the write barrier": Ablation(groups_write_at_barrier, BUSY, HISTORY, 20, slow_client),
     "new leader ignores the write barrier": Ablation(
-        halt_holds_for_one_term, BUSY, HISTORY, 20, leaders_change_in_halts
+        write_barrier_holds_for_one_term, BUSY, HISTORY, 20, leaders_change_in_write_barriers
     ),
     "backup checkpoint taken after the write barrier": Ablation(copy_of_a_later_state, BUSY, HISTORY, 10),
     "backup takes a migrating shard from its destination": Ablation(half_moved_shard_counts, MOVES, HISTORY, 20),

@@ -20,7 +20,7 @@ import pytest
 from raftkv.backup.requests import BackupClient
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.protocol.errors import Unavailable
-from raftkv.protocol.requests.backups import BackupDescribe, BackupHalt, BackupPrepare
+from raftkv.protocol.requests.backups import BackupDescribe, BackupPrepare, SetWriteBarrier
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.rocks.manifest import read_tables
 from raftkv.storage.wal.mark import read_mark
@@ -148,7 +148,7 @@ class Trial:
         leader = await asyncio.to_thread(self.cluster.leader, 1)
         async with BackupClient(self.cluster.controller_addresses, timeout_s=HANG_S) as client:
             await client.backup(self.victim.address, BackupPrepare(1))
-            await client.backup(leader.address, BackupHalt(1))
+            await client.backup(leader.address, SetWriteBarrier(1))
             while not await client.backup(self.victim.address, BackupDescribe(1)):
                 pass
 

@@ -57,7 +57,7 @@ class StatusReporter:
             "version": store.release.name,
             "code": options.code,
             "level": store.level.number,
-            "halt": store.halt.number,
+            "halt": store.write_barrier.number,
             "levels": list(store.release.first),
             "pid": self.pid,
             "uptime_s": now_s - self.started_s,

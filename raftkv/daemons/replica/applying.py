@@ -25,9 +25,9 @@ from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
 from raftkv.machines.results import BUSY, OK, Result
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.halt import Halt
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
+from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.storage.engine import Overlay, Range
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.read_plan import ReadPlan
@@ -40,7 +40,7 @@ APPLY_SLICE_S: Final = 0.005
 STALL_RETRY_S: Final = 0.01
 AHEAD_MAX: Final = 8
 """How many entries beyond the applied one are prefetched."""
-HALTED: Result = [BUSY, "the group is halted for a backup"]
+AT_WRITE_BARRIER: Result = [BUSY, "the group is halted for a backup"]
 
 
 class _Prefetch:
@@ -121,14 +121,14 @@ class Applier:
         return self._stalled is not None
 
     @property
-    def is_halted(self) -> bool:
+    def is_at_write_barrier(self) -> bool:
         """Whether a write barrier is active, as of the last applied entry."""
-        return self._store.halt.is_on
+        return self._store.write_barrier.is_on
 
     @property
     def is_staying(self) -> bool:
         """Whether one of the write barriers in `stays_at` is active."""
-        return self._store.halt.is_on and self._store.halt.number in self.stays_at
+        return self._store.write_barrier.is_on and self._store.write_barrier.number in self.stays_at
 
     @property
     def idle_ms(self) -> int:
@@ -230,31 +230,37 @@ class Applier:
         assert entry.index == self.index + 1, (entry.index, self.index)
         view = Overlay(self._store.engine)
         commands: Any = ()
-        membership = level = halt = None
-        is_halted = self.is_halted
+        membership = level = write_barrier = None
+        is_at_write_barrier = self.is_at_write_barrier
         if entry.kind == EntryKind.COMMANDS:
             commands = entry.memo
         elif entry.kind == EntryKind.MEMBERSHIP:
             membership = Membership.decode(entry.data)
         elif entry.kind == EntryKind.LEVEL:
             level = self._raise_level(Level.decode(entry.data))
-        elif entry.kind == EntryKind.HALT:
-            halt = self._set_barrier(Halt.decode(entry.data))
+        elif entry.kind == EntryKind.WRITE_BARRIER:
+            write_barrier = self._set_barrier(WriteBarrier.decode(entry.data))
         try:
-            results = [HALTED] * len(commands) if is_halted else self._machine.apply(view, entry, commands)
+            results = (
+                [AT_WRITE_BARRIER] * len(commands)
+                if is_at_write_barrier
+                else self._machine.apply(view, entry, commands)
+            )
         except UnknownCommand as command:
             text = f"{self._name}: entry {entry.index} can't be applied: {command}; start the release that wrote it"
             self._fatal(ForGood(text))
             raise
         if entry.kind == EntryKind.LEVEL:
             results = [[OK, self._store.level.number]]
-        elif entry.kind == EntryKind.HALT:
-            results = [[OK, halt is not None]]
+        elif entry.kind == EntryKind.WRITE_BARRIER:
+            results = [[OK, write_barrier is not None]]
         elif entry.kind == EntryKind.MEMBERSHIP:
             results = [[OK, entry.index]]
             self._loop.call_soon(self._membership_applied)
         entry.memo = None  # the entry stays in the log, which needs only its bytes
-        self._store.meta_changes(view.changes, entry.index, entry.term, entry.timestamp_ms, membership, level, halt)
+        self._store.meta_changes(
+            view.changes, entry.index, entry.term, entry.timestamp_ms, membership, level, write_barrier
+        )
         return self._write(entry, view, results)
 
     def _write(self, entry: Entry, view: Overlay, results: list[Result]) -> bool:
@@ -286,11 +292,11 @@ class Applier:
         log.info("%s: the group is at cluster version %d", self._name, level.number)
         return level
 
-    def _set_barrier(self, wanted: Halt) -> Halt | None:
+    def _set_barrier(self, wanted: WriteBarrier) -> WriteBarrier | None:
         """Set or release a write barrier from the next entry on. Return the new state, or None if it is unchanged."""
-        before = self._store.halt
-        self._store.halt = before.then(wanted)
-        return None if self._store.halt == before else self._store.halt
+        before = self._store.write_barrier
+        self._store.write_barrier = before.then(wanted)
+        return None if self._store.write_barrier == before else self._store.write_barrier
 
     def _load(self) -> None:
         """Reload the state machine's caches from the engine."""

@@ -26,13 +26,13 @@ from raftkv.protocol.requests.backups import (
     BackupDigest,
     BackupDrop,
     BackupGoOn,
-    BackupHalt,
     BackupPrepare,
     BackupRead,
     BackupRequest,
     DigestState,
+    SetWriteBarrier,
 )
-from raftkv.raft.halt import Halt
+from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.storage.checkpoint import Checkpoint
 from raftkv.storage.errors import StorageError
 from raftkv.storage.inspection import encode_sections
@@ -87,9 +87,9 @@ class Backups:
         """The copies by write barrier number, least recently used first."""
 
     def handle(self, client: ClientConnection, request_id: int, request: BackupRequest) -> None:
-        if isinstance(request, (BackupHalt, BackupGoOn)):
-            wanted = Halt(request.number, isinstance(request, BackupHalt))
-            self._replica.halts.propose(wanted, client.deliver, request_id)
+        if isinstance(request, (SetWriteBarrier, BackupGoOn)):
+            wanted = WriteBarrier(request.number, isinstance(request, SetWriteBarrier))
+            self._replica.write_barriers.propose(wanted, client.deliver, request_id)
         elif isinstance(request, BackupDrop):
             self._drop(request.number)
             client.reply(request_id, [])
@@ -143,12 +143,12 @@ class Backups:
 
     async def _make(self, number: int, copy: _Copy) -> EngineCopy:
         """Copy the engine during write barrier `number`. Raise Unavailable if the replica misses it."""
-        async with self._replica.halts.stay_at(number, WAIT_S):
+        async with self._replica.write_barriers.stay_at(number, WAIT_S):
             self._replica.check_readable()
             if (machine := self._machine) is not None:
                 copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
             made = await self._store.copy_engine()
-        if made.halt != Halt(number, True):
+        if made.write_barrier != WriteBarrier(number, True):
             self._store.remove_copy(made)
             raise Unavailable("its disk was too slow to copy the data during the write barrier")
         return made

@@ -28,7 +28,6 @@ from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.compaction import Compaction
 from raftkv.daemons.replica.elections import Elections
-from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.prefetch import Prefetcher
 from raftkv.daemons.replica.pulse import Pulse
 from raftkv.daemons.replica.reads import ReadQueue
@@ -37,6 +36,7 @@ from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.timeline import Timeline
 from raftkv.daemons.replica.turns import Turns
 from raftkv.daemons.replica.waiting import Deliver
+from raftkv.daemons.replica.write_barriers import WriteBarriers
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command, Invalid
@@ -143,7 +143,7 @@ class Replica:
             fatal=fatal,
         )
         self._pulse = Pulse(raft, self.now_ms, self._send_pulse)
-        self.halts = Halts(self, self.writes, self.applier)
+        self.write_barriers = WriteBarriers(self, self.writes, self.applier)
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             act.Persist: self._persist,
             act.Send: self._send_when_durable,
@@ -546,8 +546,8 @@ class Replica:
         if pause_s:
             self.writes.pause(pause_s)
         self.compaction.consider()
-        if self.halts.are_watched:
-            self.halts.applied()
+        if self.write_barriers.are_watched:
+            self.write_barriers.applied()
         self.listener.applied()
         if self.writes.commands:
             self.wake()
@@ -575,7 +575,7 @@ class Replica:
         leader = None if action.leader is None else self.address_of(action.leader)
         log.info("%s: %s in term %d, leader %s", self.name, action.role, action.term, leader or "unknown")
         if action.role == "leader":
-            self.halts.leads()
+            self.write_barriers.leads()
             self._refuse_waiters(self.not_leader(), below_term=action.term)
         else:
             self._refuse_waiters(self.not_leader(), below_term=None)

@@ -244,7 +244,7 @@ class KvMachine(SessionedMachine):
         self.shards.journals.begin_entry()
         if entry.timestamp_ms > self.shards.time_ms:
             self.shards.time_ms = entry.timestamp_ms
-        if entry.kind == EntryKind.HALT:
+        if entry.kind == EntryKind.WRITE_BARRIER:
             self.participants.seal_votes(view, self._serving.values())
 
     def _answer(self, view: Overlay, command: Command) -> Result:

@@ -212,7 +212,7 @@ class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, Coor
     node_directory: NotRequired[str]  # only if a node runs the daemon: the name of its directory
     version: str
     code: str  # whether the daemon is compiled or interpreted
-    halt: int  # the number of the write barrier
+    write_barrier: int  # the number of the write barrier
     levels: list[str]  # the first release of each supported cluster version
     pid: int
     uptime_s: float

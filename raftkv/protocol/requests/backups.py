@@ -1,4 +1,4 @@
-"""BACKUP requests. The client sets a write barrier (`raft/halt.py`) on all groups at once.
+"""BACKUP requests. The client sets a write barrier (`raft/write_barrier.py`) on all groups at once.
 
 While the barrier holds, one replica of each group copies its state. HALT and GO_ON go to the leader, and the other
 requests to that replica.
@@ -39,7 +39,7 @@ class BackupRequest(Request):
     number: Positive
 
 
-class BackupHalt(BackupRequest, tag=1):
+class SetWriteBarrier(BackupRequest, tag=1):
     """Set the barrier. Reply: [0, whether this barrier holds]."""
 
     is_audited = True

@@ -32,13 +32,13 @@ from raftkv.sim.nemesis import (
     damage,
     disks,
     failpoints,
-    halts,
     members,
     moves,
     partitions,
     processes,
     releases,
     revocations,
+    write_barriers,
 )
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.partitions import machine

@@ -11,13 +11,13 @@ DOWN_S = (0.0, 0.05, 0.6, 1.5)
 
 
 @lasting(an_instant)
-def during_halt(nemesis: Nemesis) -> Undo | None:
+def during_write_barrier(nemesis: Nemesis) -> Undo | None:
     """When a group is next halted, its leader, another replica or all of them die or hang."""
     rng, group = nemesis.rng, nemesis.some_group()
 
     def look() -> None:
         leader = group.leader()
-        if leader is None or leader.daemon is None or not leader.daemon.store.halt.is_on:
+        if leader is None or leader.daemon is None or not leader.daemon.store.write_barrier.is_on:
             nemesis.later(POLL_S, look)
             return
         victims = rng.choice(([leader], [rng.choice(group.processes)], list(group.processes)))

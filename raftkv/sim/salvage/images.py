@@ -110,7 +110,7 @@ class Image:
         level = store.level.number
         machine.set_level(level)
         for entry in store.entries[store.applied.index - store.start_index :]:
-            assert entry.kind != EntryKind.HALT
+            assert entry.kind != EntryKind.WRITE_BARRIER
             if entry.kind == EntryKind.LEVEL:
                 level = max(level, Level.decode(entry.data).number)
                 machine.set_level(level)

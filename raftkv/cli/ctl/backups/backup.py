@@ -158,6 +158,12 @@ async def _notify_controllers(session: Session, call: Call, client: BackupClient
 
 def _fields(instant: Instant, fetcher: Fetcher) -> dict[str, object]:
     made, size_bytes, sent_bytes = instant.manifest.made, instant.manifest.size_bytes, fetcher.sent_bytes
-    halted_ms = round(instant.halted_s * 1000)
-    summary = f"as of {made}, {size_text(size_bytes)}, {size_text(sent_bytes)} sent, halted for {halted_ms} ms"
-    return {"summary": summary, "made": made, "bytes": size_bytes, "sent_bytes": sent_bytes, "halted_ms": halted_ms}
+    write_barrier_ms = round(instant.write_barrier_s * 1000)
+    summary = f"as of {made}, {size_text(size_bytes)}, {size_text(sent_bytes)} sent, halted for {write_barrier_ms} ms"
+    return {
+        "summary": summary,
+        "made": made,
+        "bytes": size_bytes,
+        "sent_bytes": sent_bytes,
+        "halted_ms": write_barrier_ms,
+    }

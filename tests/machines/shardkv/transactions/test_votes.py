@@ -148,7 +148,7 @@ SEALS: dict[str, Callable[[Group], object]] = {
     "probe of another term": lambda group: group.run_one(probe(S1, term=2)),
     "probe of other coordinators": lambda group: group.run_one(probe(S1, gid=8)),
     "vote of another term": lambda group: group.run_one(vote(FIRST, term=2)),
-    "write barrier": lambda group: group.apply(group.entry([], EntryKind.HALT)),
+    "write barrier": lambda group: group.apply(group.entry([], EntryKind.WRITE_BARRIER)),
 }
 
 

@@ -1,4 +1,4 @@
-"""The write barrier (`Halt`): briefly pauses a group, so that a backup is a consistent snapshot of all groups.
+"""The write barrier (`WriteBarrier`): briefly pauses a group, so that a backup is a consistent snapshot of all groups.
 
 A `HALT` entry sets or releases the barrier. While it is set, no entry changes the state machine: no command takes
 effect, and group time stops, so no key expires. Barriers have unique, increasing numbers. A barrier that lasts too long
@@ -15,19 +15,19 @@ NUMBER_MAX = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
-class Halt:
+class WriteBarrier:
     """In an entry: a request to set or release barrier `number`. As a state: the last barrier, and if it is set."""
 
     number: int = 0
     is_on: bool = False
 
-    def then(self, wanted: Halt) -> Halt:
+    def then(self, wanted: WriteBarrier) -> WriteBarrier:
         """Return the state after an entry that requests `wanted`.
 
         A barrier is set at most once, even if its entry is duplicated or late. While one is set, no other can be.
         """
         if self.is_on:
-            return Halt(self.number) if wanted == Halt(self.number) else self
+            return WriteBarrier(self.number) if wanted == WriteBarrier(self.number) else self
         return wanted if wanted.number > self.number else self
 
     def encode(self) -> bytes:
@@ -36,7 +36,7 @@ class Halt:
         return encoded
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Halt:
+    def decode(cls, encoded: bytes) -> WriteBarrier:
         """Decode the output of `encode`. Raise ValueError on anything else."""
         try:
             number, is_on = msgpack.unpackb(encoded)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.protocol import timeouts
-from raftkv.raft.halt import Halt
+from raftkv.raft.write_barrier import WriteBarrier
 from tests.daemons.rig import Rig
 from tests.virtual import run_virtual
 
@@ -13,30 +13,30 @@ from tests.virtual import run_virtual
 @pytest.mark.parametrize(
     ("state", "wanted", "after"),
     [
-        (Halt(1), Halt(2, True), Halt(2, True)),
-        (Halt(2, True), Halt(2), Halt(2)),
-        (Halt(2, True), Halt(1), Halt(2, True)),
-        (Halt(2, True), Halt(3, True), Halt(2, True)),
-        (Halt(2), Halt(2, True), Halt(2)),
-        (Halt(1), Halt(2), Halt(2)),
+        (WriteBarrier(1), WriteBarrier(2, True), WriteBarrier(2, True)),
+        (WriteBarrier(2, True), WriteBarrier(2), WriteBarrier(2)),
+        (WriteBarrier(2, True), WriteBarrier(1), WriteBarrier(2, True)),
+        (WriteBarrier(2, True), WriteBarrier(3, True), WriteBarrier(2, True)),
+        (WriteBarrier(2), WriteBarrier(2, True), WriteBarrier(2)),
+        (WriteBarrier(1), WriteBarrier(2), WriteBarrier(2)),
     ],
 )
-def test_a_number_halts_once(state: Halt, wanted: Halt, after: Halt) -> None:
+def test_a_number_write_barriers_once(state: WriteBarrier, wanted: WriteBarrier, after: WriteBarrier) -> None:
     assert state.then(wanted) == after
 
 
-def test_commands_wait_until_the_halt_lapses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_wait_until_the_write_barrier_lapses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "pause_s", lambda _: 0.05)
 
     async def story() -> None:
         rig = await (await Rig().start()).lead()
         rig.replica.writes._proposed_ms -= 60_000
-        rig.replica.halts.propose(Halt(5, True), rig.answer, "halt")
+        rig.replica.write_barriers.propose(WriteBarrier(5, True), rig.answer, "halt")
         rig.put(1)
         assert rig.replica.writes.stuck_ms < 60_000, "the gateway would refuse the first write of a quiet group"
         await rig.until(lambda: len(rig.answers) == 2)
-        assert rig.store.halt == Halt(5)
-        rig.replica.halts.propose(Halt(5), rig.answer, "go on")
+        assert rig.store.write_barrier == WriteBarrier(5)
+        rig.replica.write_barriers.propose(WriteBarrier(5), rig.answer, "go on")
         await rig.until(lambda: len(rig.answers) == 3)
         assert rig.answers == [("halt", [0, True]), (1, [0, 1]), ("go on", [0, False])]
 
@@ -49,11 +49,11 @@ def test_a_replica_that_copies_logs_on_and_applies_nothing(monkeypatch: pytest.M
     async def story() -> None:
         rig = await (await Rig().start()).lead()
         replica = rig.replica
-        replica.halts.propose(Halt(5, True), rig.answer, "halt")
-        replica.halts.propose(Halt(5), rig.answer, "go on")
-        async with replica.halts.stay_at(5, 10):
+        replica.write_barriers.propose(WriteBarrier(5, True), rig.answer, "halt")
+        replica.write_barriers.propose(WriteBarrier(5), rig.answer, "go on")
+        async with replica.write_barriers.stay_at(5, 10):
             await rig.until(lambda: replica.raft.commit_index == replica.raft.last_index)
-            assert (await rig.store.copy_engine()).halt == Halt(5, True)
-        await rig.until(lambda: rig.store.halt == Halt(5))
+            assert (await rig.store.copy_engine()).write_barrier == WriteBarrier(5, True)
+        await rig.until(lambda: rig.store.write_barrier == WriteBarrier(5))
 
     run_virtual(story())

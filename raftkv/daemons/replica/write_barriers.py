@@ -23,7 +23,7 @@ from raftkv.protocol import timeouts
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.raft import errors as refusal
 from raftkv.raft.entry import EntryKind
-from raftkv.raft.halt import Halt
+from raftkv.raft.write_barrier import WriteBarrier
 
 log = logging.getLogger("raftkv.daemons.replica")
 
@@ -31,7 +31,7 @@ STAY_S_MAX = 5.0
 """The longest time for which a follower stops applying to copy its state."""
 
 
-class Halts:
+class WriteBarriers:
     """Sets and releases write barriers on the leader, and pauses any replica at one for a copy."""
 
     def __init__(self, replica: Runtime, writes: WriteQueue, applier: Applier) -> None:
@@ -45,14 +45,14 @@ class Halts:
         self._awaited: dict[int, asyncio.Future[bool]] = {}
         """The futures that wait for a barrier, by its number."""
 
-    def propose(self, wanted: Halt, deliver: Deliver, token: Any) -> None:
+    def propose(self, wanted: WriteBarrier, deliver: Deliver, token: Any) -> None:
         """Propose to set or release a barrier. Raise NotLeader.
 
         `deliver` gets [0, whether the state changed], or an error.
         """
         replica = self._replica
         try:
-            entry = replica.raft.propose(wanted.encode(), replica.now_ms(), kind=EntryKind.HALT, reserved=True)
+            entry = replica.raft.propose(wanted.encode(), replica.now_ms(), kind=EntryKind.WRITE_BARRIER, reserved=True)
         except refusal.RaftRefusal:
             raise replica.not_leader() from None
         self._writes.wait(entry, deliver, token)
@@ -91,15 +91,15 @@ class Halts:
 
     def _notify_waiters(self) -> None:
         """Wake the waiters for the current barrier and earlier ones."""
-        halt = self._replica.store.halt
+        write_barrier = self._replica.store.write_barrier
         for number, begun in self._awaited.items():
-            if halt.number >= number and not begun.done():
-                begun.set_result(halt == Halt(number, True))
+            if write_barrier.number >= number and not begun.done():
+                begun.set_result(write_barrier == WriteBarrier(number, True))
 
     @property
     def are_watched(self) -> bool:
         """Whether `applied` has to be called."""
-        return bool(self._writes.is_held or self._replica.store.halt.is_on or self._awaited)
+        return bool(self._writes.is_held or self._replica.store.write_barrier.is_on or self._awaited)
 
     def _hold_until_applied(self, index: int) -> None:
         self._known_from = index
@@ -109,24 +109,24 @@ class Halts:
         """Hold or release commands according to the newly applied state."""
         self._notify_waiters()
         replica = self._replica
-        halt = replica.store.halt
-        if halt.is_on and replica.raft.role == "leader" and self._timed != halt.number:
-            self._timed = halt.number
+        write_barrier = replica.store.write_barrier
+        if write_barrier.is_on and replica.raft.role == "leader" and self._timed != write_barrier.number:
+            self._timed = write_barrier.number
             pause_s = timeouts.pause_s(replica.raft.node.config.election_timeout_ms_min)
-            asyncio.get_running_loop().call_later(pause_s, self._time_out, halt.number)
-        self._writes.is_held = halt.is_on or replica.applied_index < self._known_from
+            asyncio.get_running_loop().call_later(pause_s, self._time_out, write_barrier.number)
+        self._writes.is_held = write_barrier.is_on or replica.applied_index < self._known_from
 
     def _time_out(self, number: int) -> None:
         """Release a barrier that has timed out. If this leader no longer can, its successor does."""
         replica = self._replica
         if self._timed == number:
             self._timed = 0
-        if replica.raft.role != "leader" or replica.store.halt != Halt(number, True):
+        if replica.raft.role != "leader" or replica.store.write_barrier != WriteBarrier(number, True):
             return
         self._leave(number)
         log.warning("%s: write barrier %d timed out; resuming writes", replica.name, number)
         try:
-            self.propose(Halt(number), lambda *_: None, None)
+            self.propose(WriteBarrier(number), lambda *_: None, None)
         except RaftKVError:  # a leadership transfer is in progress
             pass
         self.applied()
