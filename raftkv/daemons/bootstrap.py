@@ -30,13 +30,13 @@ from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.daemon")
 
-FOUNDING_AGAIN_S = 2.0
+BOOTSTRAP_RETRY_S = 2.0
 """How often a replica whose group was founded with other stores asks whether it has been given up."""
 WAITING_NOTICE_S = 5.0
 """How often a daemon whose group isn't formed yet logs what it waits for."""
 
 
-class Founding:
+class FirstStart:
     """Completes the identity of a new data directory. `begin` is called once its first membership is durable."""
 
     def __init__(
@@ -60,9 +60,9 @@ class Founding:
         """Whether the membership with which this replica begins is written, or being written."""
         self._first: Membership | None = None
         """The membership with which a new group would begin, as far as this replica has heard of the others."""
-        self._founders: tuple[tuple[int, bytes], ...] = ()
+        self._initial_members: tuple[tuple[int, bytes], ...] = ()
         """The stores that the controllers have noted as the founders of this group, once they have."""
-        self._founding: asyncio.Task[None] | None = None
+        self._first_start: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         if self._options.role != "controller" and not self._store.identity.cluster_id:
@@ -80,10 +80,10 @@ class Founding:
             return
         if hello is None and self._options.role == "controller":
             self._guard.check_creation()
-        elif hello is None and self._founders != membership.stores:
+        elif hello is None and self._initial_members != membership.stores:
             self._first = membership
-            if self._founding is None:
-                self._founding = self._tasks.start(self._found(), "founding")
+            if self._first_start is None:
+                self._first_start = self._tasks.start(self._found(), "founding")
             return
         self._joining = True
         number = membership.replica_of(store.identity.store_id)
@@ -120,7 +120,7 @@ class Founding:
                 await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
                 continue
             if allowed:
-                self._founders = first.stores
+                self._initial_members = first.stores
                 self.group_formed(first, None)
                 return
             place = options.place(options.replica)
@@ -130,8 +130,8 @@ class Founding:
                 f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {place} {options.address}` "
                 f"lets this one in; if all are lost, `raftkv-ctl leave {group} --lost` gives up what was in them"
             )
-            await asyncio.sleep(FOUNDING_AGAIN_S)
-        self._founding = None
+            await asyncio.sleep(BOOTSTRAP_RETRY_S)
+        self._first_start = None
 
     async def _learn_cluster(self) -> None:
         """Ask the controllers for the id of the cluster until one of them knows it, and store it."""

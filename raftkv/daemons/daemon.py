@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.bootstrap import Founding
+from raftkv.daemons.bootstrap import FirstStart
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.member import Member, Role, RoleMachine
 from raftkv.daemons.monitoring.inspection.events import EventLog
@@ -163,10 +163,12 @@ class Daemon:
             self._rng,
             self._tasks,
             formed=not store.is_fresh,
-            on_formed=lambda membership, hello: founding.group_formed(membership, hello),
+            on_formed=lambda membership, hello: first_start.group_formed(membership, hello),
             fatal=lambda text: self._fatal(text if isinstance(text, ForGood) else ForGood(text)),
         )
-        founding: Founding = Founding(options, store, self._peers, self._guard, self._tasks, self._rng, self._begin)
+        first_start: FirstStart = FirstStart(
+            options, store, self._peers, self._guard, self._tasks, self._rng, self._begin
+        )
         handlers = self._own_handlers() | self._refusals()
         self._dispatcher = Dispatcher(options.name, handlers, machine.codec, self.logins, None)
         self._service: Service = Service(
@@ -187,7 +189,7 @@ class Daemon:
             self._tasks.start(follow_files(options.name, options), "follow-files")
         if options.tls is not None:
             self._tasks.start(warn_of_expiry(options.name, options.tls), "certificate-watch")
-        founding.start()
+        first_start.start()
 
     async def _open_store(self) -> Store:
         options = self.options

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.daemons import member
 from raftkv.daemons.replica import snapshots
-from raftkv.daemons.replica.formation import Formation
+from raftkv.daemons.replica.bootstrap import GroupBootstrap
 from raftkv.daemons.replica.peers.hello import OwnHello
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
@@ -190,12 +190,12 @@ def read_without_quorum(patch: pytest.MonkeyPatch) -> None:
 
 def wiped_disk_accepted(patch: pytest.MonkeyPatch) -> None:
     """A replica counts by its place, not by its store: an empty disk gets the number of the dead one."""
-    heard, for_peer = Formation.heard, OwnHello.for_peer
+    heard, for_peer = GroupBootstrap.heard, OwnHello.for_peer
 
     def whoever_is_there(self: OwnHello, peer: int) -> Hello:
         return replace(for_peer(self, peer), meant=b"")
 
-    def adopt(self: Formation, hello: Hello) -> Membership | None:
+    def adopt(self: GroupBootstrap, hello: Hello) -> Membership | None:
         if hello.membership is None:
             return heard(self, hello)
         (place, store_id), *_ = self._fresh.items()
@@ -204,7 +204,7 @@ def wiped_disk_accepted(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(IdentityCheck, "_number_of", lambda self, hello: hello.replica)
     patch.setattr(OwnHello, "for_peer", whoever_is_there)
-    patch.setattr(Formation, "heard", adopt)
+    patch.setattr(GroupBootstrap, "heard", adopt)
 
 
 # ---- applying and sessions

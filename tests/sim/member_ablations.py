@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons import bootstrap as founding
+from raftkv.daemons import bootstrap as bootstrap
 from raftkv.daemons.replica.peers.discovery import Discovery
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.protocol.errors import ReplicaMustBeReplaced
@@ -25,7 +25,7 @@ def lost_group_founded_again(patch: pytest.MonkeyPatch) -> None:
     async def always(*_: Any) -> bool:
         return True
 
-    patch.setattr(founding, "may_found", always)
+    patch.setattr(bootstrap, "may_found", always)
 
 
 def copy_admitted(patch: pytest.MonkeyPatch) -> None:

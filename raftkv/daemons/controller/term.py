@@ -22,10 +22,10 @@ log = logging.getLogger("raftkv.daemons.controller")
 TICK_S = 1.0
 """How often the leader lets map time, the cluster's common clock, advance when nothing else is logged. Explicit locks
 live for ten seconds of map time."""
-FOUNDING_WAIT_S = 3.0
+BOOTSTRAP_WAIT_S = 3.0
 """How long a new cluster waits until all its controllers have reported their highest cluster version. After that it
 begins at the floor."""
-FOUNDING_PAUSE_S = 0.02
+BOOTSTRAP_PAUSE_S = 0.02
 
 
 class LeaderTerm:
@@ -52,7 +52,7 @@ class LeaderTerm:
         """Initialize the cluster if there is none yet: raise the cluster version, then log the cluster's new ID.
 
         The version is the highest that all controllers support, or the floor if one doesn't report its own within
-        FOUNDING_WAIT_S. Several leaders may propose an ID; the first one in the log counts.
+        BOOTSTRAP_WAIT_S. Several leaders may propose an ID; the first one in the log counts.
 
         After a crash of all controllers, an existing cluster's id may be in the log and not applied yet. So this first
         waits until the log is applied: only the operator may raise the level of an existing cluster.
@@ -63,7 +63,7 @@ class LeaderTerm:
                 break
             except RaftKVError as error:
                 log.debug("can't determine yet whether the cluster is initialized: %s", error)
-                await asyncio.sleep(FOUNDING_PAUSE_S)
+                await asyncio.sleep(BOOTSTRAP_PAUSE_S)
         if self._machine.cluster_id:
             return
         await self._raise_to_highest()
@@ -77,17 +77,17 @@ class LeaderTerm:
         self._replica.submit(init(self._store.entropy(ID_BYTES), self._options.shards).encode(), _ignore, None)
 
     async def _raise_to_highest(self) -> None:
-        store, deadline_s = self._store, self._loop.time() + FOUNDING_WAIT_S
+        store, deadline_s = self._store, self._loop.time() + BOOTSTRAP_WAIT_S
         while (highest := self._replica.peers.known_by_all()) is None:
             if self._loop.time() >= deadline_s:
                 return
-            await asyncio.sleep(FOUNDING_PAUSE_S)
+            await asyncio.sleep(BOOTSTRAP_PAUSE_S)
         while store.level.number < highest:
             try:
                 await raise_level(self._replica, store.release.level(highest), checks_members=False)
             except RaftKVError as error:
                 log.debug("the cluster is not initialized yet: %s", error)
-                await asyncio.sleep(FOUNDING_PAUSE_S)
+                await asyncio.sleep(BOOTSTRAP_PAUSE_S)
 
     def _tick(self) -> None:
         """Log an entry that advances cluster time, if something waits for that or it is TICK_S late."""

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.formation import Formation
+from raftkv.daemons.replica.bootstrap import GroupBootstrap
 from raftkv.protocol.messages import Hello
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store
@@ -27,13 +27,13 @@ class Bootstrap:
         self._options = options
         self._store = store
         self._on_formed = on_formed
-        self._formation = None if formed else Formation(options.replica, store.identity.store_id, options.peers)
+        self._bootstrap = None if formed else GroupBootstrap(options.replica, store.identity.store_id, options.peers)
         self.admission: str | None = None
         """Why this replica waits to be admitted, and which command admits it; None unless it waits for that."""
 
     @property
     def in_progress(self) -> bool:
-        return self._formation is not None
+        return self._bootstrap is not None
 
     @property
     def may_form(self) -> bool:
@@ -48,26 +48,26 @@ class Bootstrap:
 
     def missing(self) -> tuple[int, ...]:
         """Return the initial members whose hellos this replica still needs to form a new group."""
-        return self._formation.missing if self._formation is not None else ()
+        return self._bootstrap.missing if self._bootstrap is not None else ()
 
     def try_to_form(self) -> None:
         """Form the group if no hello is missing, as in a group of one replica."""
-        if self._formation is not None and self.may_form:
-            membership = self._formation.alone()
+        if self._bootstrap is not None and self.may_form:
+            membership = self._bootstrap.alone()
             if membership is not None:
                 self._on_formed(membership, None)
 
     def on_hello(self, hello: Hello) -> None:
         """Handle a peer's verified hello, which may complete a new group or bring an existing group's membership."""
-        if self._formation is not None and (hello.formed or self.may_form):
-            membership = self._formation.heard(hello)
+        if self._bootstrap is not None and (hello.formed or self.may_form):
+            membership = self._bootstrap.heard(hello)
             if membership is not None:
                 self._on_formed(membership, hello if hello.formed else None)
 
     def on_refused(self, peer: int, reason: str) -> None:
         """Handle a refusal by `peer`, which is a member of the existing group."""
-        assert self._formation is not None
-        self._formation.refused_by(peer)
+        assert self._bootstrap is not None
+        self._bootstrap.refused_by(peer)
         self.wait_for_admission(reason)
 
     def wait_for_admission(self, reason: str) -> None:
@@ -78,5 +78,5 @@ class Bootstrap:
             log.log(level, "%s waits to be admitted: %s", self._options.name, reason)
 
     def finish(self) -> None:
-        self._formation = None
+        self._bootstrap = None
         self.admission = None

@@ -23,7 +23,7 @@ from raftkv.protocol.messages import Hello
 from raftkv.raft.membership import FIRST_GIVEN, Membership
 
 
-class Formation:
+class GroupBootstrap:
     """The bootstrap state of a replica without a membership: which replicas have new data directories."""
 
     def __init__(self, replica: int, store_id: bytes, peers: Iterable[int]) -> None:
