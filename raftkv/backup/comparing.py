@@ -195,11 +195,11 @@ def _replicas(group: Group, view: View) -> list[Finding]:
         if answer is None:
             advice = f"; {SEE_NODES}" if view.is_managed else ""
             reason = str(view.refusals.get(address, f"it does not respond, or has no data{advice}"))
-        elif not member.votes or member != view.members.at(member.place)[-1]:
+        elif not member.votes or member != view.members.at(member.replica_id)[-1]:
             reason = "a membership change is in progress; retry when it is complete"
         elif answer["damaged"]:
             verdict, reason = Verdict.DAMAGED, _damage_text(answer["damaged"], view.is_managed)
-        replicas.append(Finding(f"{group.name}/{member.place}", address, verdict, reason))
+        replicas.append(Finding(f"{group.name}/{member.replica_id}", address, verdict, reason))
     return replicas
 
 

@@ -93,7 +93,7 @@ class FirstStart:
             store.set_cluster_id(hello.cluster_id)
 
         def durable() -> None:
-            voters = [membership.place_of(voter) for voter in membership.voters]
+            voters = [membership.replica_name_of(voter) for voter in membership.voters]
             if store.identity.number in membership.voters:
                 log.info("%s: group bootstrap complete, voters %s", self._options.name, voters)
             else:
@@ -123,11 +123,11 @@ class FirstStart:
                 self._initial_members = first.stores
                 self.group_formed(first, None)
                 return
-            place = options.place(options.replica)
-            group = place.rpartition("/")[0]
+            replica_name = options.replica_name(options.replica)
+            group = replica_name.rpartition("/")[0]
             self._peers.bootstrap.wait_for_admission(
                 f"the group was founded with other data directories, and all of --peers have empty ones: mount the "
-                f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {place} {options.address}` "
+                f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {replica_name} {options.address}` "
                 f"lets this one in; if all are lost, `raftkv-ctl leave {group} --lost` gives up what was in them"
             )
             await asyncio.sleep(BOOTSTRAP_RETRY_S)

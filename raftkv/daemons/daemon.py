@@ -180,7 +180,7 @@ class Daemon:
         )
         await self._listen(store)
         if not store.is_fresh:
-            self.events.add("member", f"{self.events.own_place} has restarted with its data")
+            self.events.add("member", f"{self.events.own_name} has restarted with its data")
             self._begin()
         self._peers.start()
         if options.cluster_key is None:

@@ -286,7 +286,7 @@ class DaemonOptions:
     def group(self) -> GroupId:
         return GroupId(self.role, self.gid)
 
-    def place(self, replica: int) -> str:
+    def replica_name(self, replica: int) -> str:
         """The short name that operators use for a replica of this group: 1/2 (group 1, replica 2) or controller/0."""
         return f"{self.group.label}/{replica}"
 

@@ -172,7 +172,7 @@ def decode_membership(value: Any) -> Membership:
     seated = [seat.replica for seat in membership.seats]
     if len(set(seated)) != len(seated) or not set(seated) <= set(members):
         raise Malformed("bad membership: addresses don't match the members")
-    if not all(0 <= seat.place <= REPLICA_MAX for seat in membership.seats):
+    if not all(0 <= seat.replica_id <= REPLICA_MAX for seat in membership.seats):
         raise Malformed("bad membership: a replica ID out of range")
     return membership
 

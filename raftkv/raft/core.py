@@ -196,13 +196,13 @@ class Raft:
         """Append a membership change to the leader's log. Raise NotLeader, Transferring or ChangeRefused."""
         return self._at(now_ms).changes.propose(change)
 
-    def admit(self, store: bytes, place: int, address: str, now_ms: int) -> Entry:
+    def admit(self, store: bytes, replica_id: int, address: str, now_ms: int) -> Entry:
         """Start adding a store as replica ID `place`, or replacing the member with that ID. See `Plans.admit`."""
-        return self._at(now_ms).plans.admit(store, place, address)
+        return self._at(now_ms).plans.admit(store, replica_id, address)
 
-    def dismiss(self, place: int, now_ms: int) -> Entry:
+    def dismiss(self, replica_id: int, now_ms: int) -> Entry:
         """Remove replica ID `place`, or cancel its replacement. See `Plans.dismiss`."""
-        return self._at(now_ms).plans.dismiss(place)
+        return self._at(now_ms).plans.dismiss(replica_id)
 
     def persisted(self, seq: int) -> None:
         """Report that Persist `seq` and all earlier ones are durable."""

@@ -22,7 +22,7 @@ class Seat(NamedTuple):
     """A member's ID (`replica`), its replica ID (`place`, the 2 in 1/2) and its address."""
 
     replica: int
-    place: int
+    replica_id: int
     address: str
 
 
@@ -78,14 +78,14 @@ class Membership:
     def seat_of(self, replica: int) -> Seat | None:
         return next((seat for seat in self.seats if seat.replica == replica), None)
 
-    def place_of(self, replica: int) -> int:
+    def replica_id_of(self, replica: int) -> int:
         """Return a member's replica ID. For an initial member without a `Seat`, that is its member ID."""
         seat = self.seat_of(replica)
-        return replica if seat is None else seat.place
+        return replica if seat is None else seat.replica_id
 
-    def at(self, place: int) -> tuple[int, ...]:
+    def at(self, replica_id: int) -> tuple[int, ...]:
         """Return the members with replica ID `place`. During a replacement there are two, the older one first."""
-        return tuple(member for member in self.members if self.place_of(member) == place)
+        return tuple(member for member in self.members if self.replica_id_of(member) == replica_id)
 
     def is_removed(self, replica: int) -> bool:
         """Whether `replica` is a former member. Once this membership is committed, that is permanent.
@@ -117,7 +117,7 @@ class Membership:
                 tuple(int(v) for v in voters),
                 tuple(int(v) for v in learners),
                 tuple((int(replica), store) for replica, store in stores),
-                tuple(Seat(int(replica), int(place), str(address)) for replica, place, address in seats),
+                tuple(Seat(int(replica), int(replica_id), str(address)) for replica, replica_id, address in seats),
                 int(given),
                 None if plan is None else Plan(*map(int, plan)),
             )

@@ -36,7 +36,7 @@ class Plans:
 
     # ---- operator requests
 
-    def admit(self, store: bytes, place: int, address: str) -> Entry:
+    def admit(self, store: bytes, replica_id: int, address: str) -> Entry:
         """Start adding the store at `address` as replica ID `place`, replacing any member with that ID.
 
         Raise NotLeader, Transferring or ChangeRefused.
@@ -45,9 +45,9 @@ class Plans:
         membership = self.node.membership
         if membership.plan is not None:
             raise ChangeRefused(self._busy_reason(membership.plan))
-        leaves = next(iter(membership.at(place)), NOBODY)
+        leaves = next(iter(membership.at(replica_id)), NOBODY)
         if leaves == NOBODY:
-            silent = [membership.place_of(voter) for voter in membership.voters if not self._is_responsive(voter)]
+            silent = [membership.replica_id_of(voter) for voter in membership.voters if not self._is_responsive(voter)]
             if silent:
                 raise ChangeRefused(
                     f"replica {silent[0]} is not responding, and another member would make a majority harder to "
@@ -55,9 +55,9 @@ class Plans:
                 )
         member_id = membership.given + 1
         plan = Plan(member_id, leaves)
-        return self.node.changes.propose(AddLearner(member_id, store, Seat(member_id, place, address), plan))
+        return self.node.changes.propose(AddLearner(member_id, store, Seat(member_id, replica_id, address), plan))
 
-    def dismiss(self, place: int) -> Entry:
+    def dismiss(self, replica_id: int) -> Entry:
         """Remove the member with replica ID `place`. During a replacement, remove the new member and keep the old one.
 
         Raise the errors of `admit`. A leader doesn't remove itself: it starts a transfer and raises Transferring.
@@ -65,16 +65,16 @@ class Plans:
         self._require_established_leader()
         node = self.node
         membership = node.membership
-        present = membership.at(place)
+        present = membership.at(replica_id)
         if not present:
-            raise ChangeRefused(f"there is no replica {place}")
+            raise ChangeRefused(f"there is no replica {replica_id}")
         plan = membership.plan
         if plan is not None and plan.joins not in present:
             raise ChangeRefused(self._busy_reason(plan))
         leaves = present[-1]
         voters = [voter for voter in membership.voters if voter != leaves]
         if not voters:
-            raise ChangeRefused(f"replica {place} is the last one that has the data")
+            raise ChangeRefused(f"replica {replica_id} is the last one that has the data")
         risk = self._quorum_risk(voters)
         if risk is not None:
             raise ChangeRefused(risk)
@@ -92,9 +92,9 @@ class Plans:
             raise ChangeTooEarly("the leader was just elected and doesn't know yet which replicas are responding")
 
     def _busy_reason(self, plan: Plan) -> str:
-        place = self.node.membership.place_of(plan.joins)
+        replica_id = self.node.membership.replica_id_of(plan.joins)
         what = "added" if plan.leaves == NOBODY else "replaced"
-        return f"replica {place} is being {what}; wait for that to finish, or cancel it by removing replica {place}"
+        return f"replica {replica_id} is being {what}; wait for that to finish, or cancel it by removing replica {replica_id}"
 
     # ---- the steps
 
@@ -147,8 +147,8 @@ class Plans:
 
     def _quorum_risk(self, voters: Collection[int]) -> str | None:
         """Return why a group with these voters would be unavailable; None if a majority responds."""
-        place_of = self.node.membership.place_of
-        silent = sorted(place_of(voter) for voter in voters if not self._is_responsive(voter))
+        replica_id_of = self.node.membership.replica_id_of
+        silent = sorted(replica_id_of(voter) for voter in voters if not self._is_responsive(voter))
         alive, quorum = len(voters) - len(silent), quorum_size(len(voters))
         if alive >= quorum:
             return None

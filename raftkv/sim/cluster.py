@@ -421,10 +421,12 @@ class Cluster:
     def add_machine(self, process: DaemonProcess) -> DaemonProcess:
         """Return the daemon of another machine, which is to take the place of `process` in its group."""
         group = self._group_of[process]
-        place = process.options.replica
+        replica_id = process.options.replica
         host = f"{process.host.partition('n')[0]}n{len(self._retired) + len(self.daemons)}"
         address = f"{host}:{PORT}"
-        options = dataclasses.replace(process.options, listen=address, peers={**process.options.peers, place: address})
+        options = dataclasses.replace(
+            process.options, listen=address, peers={**process.options.peers, replica_id: address}
+        )
         if options.redis_listen is not None:
             options = dataclasses.replace(options, redis_listen=redis_address(address))
         successor = DaemonProcess(self.world, host, options, self.failed, self._exited)
@@ -441,9 +443,11 @@ class Cluster:
 
     def add_twin(self, process: DaemonProcess) -> DaemonProcess:
         """Return another machine with a copy of the disk of `process`, whose daemon says that it is that replica."""
-        place = process.options.replica
+        replica_id = process.options.replica
         address = f"{process.host}copy{len(self._retired)}:{PORT}"
-        options = dataclasses.replace(process.options, listen=address, peers={**process.options.peers, place: address})
+        options = dataclasses.replace(
+            process.options, listen=address, peers={**process.options.peers, replica_id: address}
+        )
         twin = DaemonProcess(self.world, address.partition(":")[0], options, self.failed, self._exited)
         twin.release = self.daemons[0].release
         twin.media.replace(process.media.copy())
@@ -493,13 +497,13 @@ class Cluster:
 
     def failed(self, process: Process, message: str, error: BaseException) -> None:
         """Note an exception that nobody caught as a violation, with the place where it was raised."""
-        place = ""
+        replica_id = ""
         traceback = error.__traceback__
         while traceback is not None:
             code = traceback.tb_frame.f_code
-            place = f" in {code.co_filename.rpartition('raftkv/')[2]}:{traceback.tb_lineno}"
+            replica_id = f" in {code.co_filename.rpartition('raftkv/')[2]}:{traceback.tb_lineno}"
             traceback = traceback.tb_next
-        self.violate(f"UnexpectedException: {process.host}: {message}: {error!r}{place}")
+        self.violate(f"UnexpectedException: {process.host}: {message}: {error!r}{replica_id}")
 
     def violate(self, text: str) -> None:
         self.violations.append(text)

@@ -235,7 +235,7 @@ class ChaosCluster:
         group[group.index(daemon)] = successor
         self.others[self.others.index(successor)] = daemon
 
-    def place_of(self, daemon: Daemon) -> str:
+    def replica_name_of(self, daemon: Daemon) -> str:
         """How operators write it, such as 1/2."""
         gid, group = next((gid, group) for gid, group in self.groups.items() if daemon in group)
         name = {0: "controller", COORDINATORS: "coordinator"}.get(gid, str(gid))

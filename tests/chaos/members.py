@@ -39,7 +39,7 @@ async def change_members(nemesis: Nemesis) -> None:
     await asyncio.sleep(FIRST_S)
     await _elect(nemesis)
     for daemon in cluster.daemons:
-        await nemesis.do(f"replace {cluster.place_of(daemon)}", replace_in_place(nemesis.scene, daemon))
+        await nemesis.do(f"replace {cluster.replica_name_of(daemon)}", replace_in_place(nemesis.scene, daemon))
     served = [gid for gid in cluster.groups if gid]
     for gid in served:
         await nemesis.do(f"{LOST} {_name(nemesis, gid)}", _lose(nemesis, gid))
@@ -49,13 +49,13 @@ async def change_members(nemesis: Nemesis) -> None:
             await sleeper.put(key, key)
         for gid in (1, 0):
             for daemon in list(cluster.groups[gid]):
-                await nemesis.do(f"move {cluster.place_of(daemon)}", _move(nemesis.scene, daemon))
+                await nemesis.do(f"move {cluster.replica_name_of(daemon)}", _move(nemesis.scene, daemon))
             for key in keys:
                 found = await sleeper.get(key)
                 assert found is not None and found.value == key, f"a client that slept meanwhile reads {found}"
     for gid in served:  # these daemons were told of controllers that are gone
         daemon = cluster.groups[gid][0]
-        await nemesis.do(f"replace {cluster.place_of(daemon)}", replace_in_place(nemesis.scene, daemon))
+        await nemesis.do(f"replace {cluster.replica_name_of(daemon)}", replace_in_place(nemesis.scene, daemon))
     await _elect(nemesis)
 
 
@@ -85,7 +85,7 @@ REPLACEMENTS = {"new_disk": new_disk, "new_machine": new_machine}
 
 def _name(nemesis: Nemesis, gid: int) -> str:
     cluster = nemesis.scene.cluster
-    return cluster.place_of(cluster.groups[gid][0]).partition("/")[0]
+    return cluster.replica_name_of(cluster.groups[gid][0]).partition("/")[0]
 
 
 async def _elect(nemesis: Nemesis) -> None:
@@ -110,8 +110,8 @@ async def replace_in_place(scene: Scene, daemon: Daemon) -> str:
     daemon.kill()
     shutil.rmtree(daemon.data_dir)
     daemon.start()
-    await _until_it_waits(daemon, f"`raftkv-ctl replace {cluster.place_of(daemon)}")
-    took_s = await _type(scene, "replace", cluster.place_of(daemon))
+    await _until_it_waits(daemon, f"`raftkv-ctl replace {cluster.replica_name_of(daemon)}")
+    took_s = await _type(scene, "replace", cluster.replica_name_of(daemon))
     return f"{daemon.name}{', the leader,' if led else ''} without its directory; the command took {took_s:.1f} s"
 
 
@@ -122,8 +122,8 @@ async def _move(scene: Scene, daemon: Daemon) -> str:
     successor.start()
     await successor.ready()
     daemon.wanted = False
-    place = cluster.place_of(daemon)
-    took_s = await _type(scene, "replace", place, successor.public)
+    replica_name = cluster.replica_name_of(daemon)
+    took_s = await _type(scene, "replace", replica_name, successor.public)
     cluster.succeed(daemon, successor)
     deadline_s = time.monotonic() + WAITING_TIMEOUT_S
     while daemon.running:

@@ -45,4 +45,4 @@ def test_all_features_together(tmp_path):
 def test_members_change_under_load(tmp_path):
     report = run_clean(Plan(replicas=(3,), spares=(), members=True), tmp_path)
     for group in ("controller", "1", "coordinator"):
-        assert all(report.faults[f"replace {group}/{place}"] for place in range(3)), group
+        assert all(report.faults[f"replace {group}/{replica_id}"] for replica_id in range(3)), group

@@ -58,7 +58,7 @@ async def _join_all(cluster: ChaosCluster) -> None:
 
 async def _is_refused(cluster: ChaosCluster, culprit: Daemon, why: str) -> None:
     status, output = await cluster.type("upgrade")
-    who = cluster.place_of(culprit)
+    who = cluster.replica_name_of(culprit)
     assert status == 1 and who in output and why in output, f"{who} {why}, and upgrade exits {status}: {output}"
 
 

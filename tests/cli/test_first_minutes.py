@@ -103,8 +103,8 @@ def test_top_in_the_shell_shows_a_killed_leader_and_its_return(cluster, tmp_path
     top.child.send("top\r")
     top.wait_for(lambda lines: lines and lines[0].startswith("raftkv top"))
     code, said = local(cluster, "kill", "1/leader")
-    _, place, _, address = said.split()
-    assert (code, local(cluster, "kill", place)) == (0, (0, f"{place} is not running\n"))
+    _, replica_name, _, address = said.split()
+    assert (code, local(cluster, "kill", replica_name)) == (0, (0, f"{replica_name} is not running\n"))
     top.wait_for(
         lambda lines: (
             f"UNHEALTHY: group 1: the replica at {address} is down" in lines
@@ -114,9 +114,11 @@ def test_top_in_the_shell_shows_a_killed_leader_and_its_return(cluster, tmp_path
         )
     )
     top.child.send("e")
-    top.wait_for(lambda lines: "PARTIAL" in lines[1] and any(f"{place} is down" in line for line in lines))
-    assert local(cluster, "start", "1/leader") == (0, f"started {place} at {address}\n")
-    top.wait_for(lambda lines: "PARTIAL" not in lines[1] and any(f"{place} has restarted" in line for line in lines))
+    top.wait_for(lambda lines: "PARTIAL" in lines[1] and any(f"{replica_name} is down" in line for line in lines))
+    assert local(cluster, "start", "1/leader") == (0, f"started {replica_name} at {address}\n")
+    top.wait_for(
+        lambda lines: "PARTIAL" not in lines[1] and any(f"{replica_name} has restarted" in line for line in lines)
+    )
     top.child.send("q")
     top.wait_for(lambda lines: "\x1b[?2004h" in top.written.rpartition("\x1b[?1049l")[2] and "1049l" in top.written)
     top.child.send("top | grep -c ^locks:\r")

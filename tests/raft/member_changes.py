@@ -21,12 +21,12 @@ def led_by(leader: int, replicas: int) -> Cluster:
     return cluster
 
 
-def admit(cluster: Cluster, place: int) -> int:
+def admit(cluster: Cluster, replica_id: int) -> int:
     """Make the leader admit a store, and start its server. Return its member ID."""
     cluster.run(100)
     leader = cluster.leader()
     assert leader is not None
-    cluster.servers[leader].step(lambda raft: raft.admit(b"s" * 16, place, "new:1", cluster.now_ms))
+    cluster.servers[leader].step(lambda raft: raft.admit(b"s" * 16, replica_id, "new:1", cluster.now_ms))
     number = cluster.raft(leader).membership.given
     assert cluster.run(1000, lambda: number in cluster.raft(leader).committed_membership.learners)
     cluster.add_server(number, without_vote(cluster.raft(leader).committed_membership, number))

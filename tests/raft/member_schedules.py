@@ -38,16 +38,16 @@ class MemberSchedule(Schedule):
     def add(self) -> None:
         leader = self.cluster.leader()
         if leader is not None:
-            place = self.rng.randrange(1, PLACES_MAX + 1)
-            if not self.cluster.raft(leader).membership.at(place):
-                self.admit_at(leader, place)
+            replica_id = self.rng.randrange(1, PLACES_MAX + 1)
+            if not self.cluster.raft(leader).membership.at(replica_id):
+                self.admit_at(leader, replica_id)
 
     def admit(self, leader: int, member: int) -> None:
-        self.admit_at(leader, self.cluster.raft(leader).membership.place_of(member))
+        self.admit_at(leader, self.cluster.raft(leader).membership.replica_id_of(member))
 
-    def admit_at(self, leader: int, place: int) -> None:
+    def admit_at(self, leader: int, replica_id: int) -> None:
         store = self.rng.randbytes(16)
-        self.refusable(leader, lambda raft: raft.admit(store, place, f"new:{place}", self.cluster.now_ms))
+        self.refusable(leader, lambda raft: raft.admit(store, replica_id, f"new:{replica_id}", self.cluster.now_ms))
 
     def remove(self) -> None:
         leader = self.cluster.leader()
@@ -55,8 +55,8 @@ class MemberSchedule(Schedule):
             return
         membership = self.cluster.raft(leader).membership
         if len(membership.voters) > 3 or membership.plan is not None:
-            place = membership.place_of(self.rng.choice(membership.members))
-            self.refusable(leader, lambda raft: raft.dismiss(place, self.cluster.now_ms))
+            replica_id = membership.replica_id_of(self.rng.choice(membership.members))
+            self.refusable(leader, lambda raft: raft.dismiss(replica_id, self.cluster.now_ms))
 
     def is_lost(self, member: int) -> bool:
         server = self.cluster.servers.get(member)
@@ -126,7 +126,7 @@ class MemberSchedule(Schedule):
         lost = [member for member in membership.members if self.is_lost(member)]
         plan = membership.plan
         if plan is not None and plan.joins in lost:
-            self.refusable(leader, lambda raft: raft.dismiss(membership.place_of(plan.joins), self.cluster.now_ms))
+            self.refusable(leader, lambda raft: raft.dismiss(membership.replica_id_of(plan.joins), self.cluster.now_ms))
         elif plan is None and lost:
             self.admit(leader, lost[0])
         raft = self.cluster.raft(leader)
@@ -148,10 +148,10 @@ def without_vote(membership: Membership, member: int) -> Membership:
     )
 
 
-def refused(raft: Raft, place: int, now_ms: int) -> str:
+def refused(raft: Raft, replica_id: int, now_ms: int) -> str:
     """The text with which a removal is refused."""
     try:
-        raft.dismiss(place, now_ms)
+        raft.dismiss(replica_id, now_ms)
     except RaftRefusal as refusal:
         return str(refusal)
     raise AssertionError("it is not refused")

@@ -89,9 +89,9 @@ class Directories:
     ) -> list[str]:
         """Give `log` to these members. If it is `compacted` only their engines have it, and else only their logs."""
         for number in numbers:
-            place, given = (number, NOBODY) if number < 3 else (2, number)
+            replica_id, given = (number, NOBODY) if number < 3 else (2, number)
             store = store_id or log.store_id(number)
-            identity = Identity(log.role, log.gid, place, (0, 1, 2), cluster_id, store, PRESENT.level(2), given)
+            identity = Identity(log.role, log.gid, replica_id, (0, 1, 2), cluster_id, store, PRESENT.level(2), given)
             self.paths.append(f"data/{len(self.paths)}")
             asyncio.run(self._write(self.paths[-1], identity, log, compacted))
         return self.paths[-len(numbers) :]

@@ -198,8 +198,8 @@ def wiped_disk_accepted(patch: pytest.MonkeyPatch) -> None:
     def adopt(self: GroupBootstrap, hello: Hello) -> Membership | None:
         if hello.membership is None:
             return heard(self, hello)
-        (place, store_id), *_ = self._fresh.items()
-        stores = dict(hello.membership.stores) | {place: store_id}
+        (replica_id, store_id), *_ = self._fresh.items()
+        stores = dict(hello.membership.stores) | {replica_id: store_id}
         return replace(hello.membership, stores=tuple(sorted(stores.items())))
 
     patch.setattr(IdentityCheck, "_number_of", lambda self, hello: hello.replica)

@@ -184,14 +184,14 @@ def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
     with running(Cluster(folder, controllers=1)) as cluster, cluster.client() as client:
         client.put(b"k", b"v")
         victim = cluster.follower(1)
-        place = cluster.groups[1].index(victim)
+        replica_id = cluster.groups[1].index(victim)
         victim.kill()
         shutil.rmtree(victim.data_dir)
         victim.start()
         victim.wait_ready()
         client.put(b"k", b"w")
         wait_until(lambda: "waits to be admitted" in victim.log())
-        assert f"`raftkv-ctl replace 1/{place} {victim.address}` lets the daemon there in" in victim.log()
+        assert f"`raftkv-ctl replace 1/{replica_id} {victim.address}` lets the daemon there in" in victim.log()
         assert victim.status()["state"] == "unformed" and dict(victim.status()["not_ready"])["formed"]
         # It does not vote: with one more replica gone there is no majority, so nothing is acknowledged.
         other = next(process for process in cluster.groups[1] if process not in (victim, cluster.leader(1)))
@@ -200,7 +200,7 @@ def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
             hasty.put(b"k", b"x")
         other.start()
         with cluster.admin() as admin:
-            admin.change_members("shardkv", 1, MemberOp.REPLACE, place)
+            admin.change_members("shardkv", 1, MemberOp.REPLACE, replica_id)
         wait_caught_up(victim, cluster.leader(1).status()["commit_index"])
 
 

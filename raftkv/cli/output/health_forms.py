@@ -202,7 +202,7 @@ def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
         "refusals": list(result.refusals),
         "daemons": [
             {
-                "replica": daemon.place,
+                "replica": daemon.replica_name,
                 "addr": daemon.address,
                 "release": daemon.release,
                 "level": daemon.level if daemon.release else None,
@@ -218,9 +218,9 @@ def _release_lines(result: ClusterReleases, is_terminal: bool = False) -> list[s
     versions = ("CLUSTER VERSION", "SUPPORTS UP TO") if is_terminal else ("LEVEL", "KNOWS")
     refuses, silent = ("denied", "down") if is_terminal else ("refuses", "silent")
     rows = [
-        [daemon.place, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
+        [daemon.replica_name, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
         if daemon.release
-        else [daemon.place, daemon.address, refuses if daemon.refuses else silent, "-", "-"]
+        else [daemon.replica_name, daemon.address, refuses if daemon.refuses else silent, "-", "-"]
         for daemon in result.found.daemons
     ]
     lines = [*table(["REPLICA", "ADDRESS", "RELEASE", *versions], rows), ""]

@@ -221,9 +221,9 @@ def _replicas(known: Known, word: TypedWord, *, is_waiting: bool) -> Iterator[Ca
     """Yield the replicas of all groups, such as 1/2; or the daemons that wait to be admitted, such as 1/3=h4:7100."""
     typed = word.data.decode("utf-8", "replace").lower()
     for name, members in sorted(known.members.items()):
-        there = [(f"{name}/{member.place}", member.address) for member in sorted(members.members)]
+        there = [(f"{name}/{member.replica_id}", member.address) for member in sorted(members.members)]
         if is_waiting:
-            there = [(f"{name}/{place}={address}", "waiting") for place, address in members.waiting]
+            there = [(f"{name}/{replica_id}={address}", "waiting") for replica_id, address in members.waiting]
         yield from (Candidate(word.start, text, about) for text, about in there if text.startswith(typed))
 
 

@@ -56,7 +56,7 @@ class MemberChange(NamedTuple):
 class Member(NamedTuple):
     """One replica of a group. One without a vote is still copying the data."""
 
-    place: int
+    replica_id: int
     number: int
     address: str
     votes: bool = True
@@ -87,9 +87,11 @@ class Members:
     plan: Plan | None = None
     waiting: tuple[tuple[int, str], ...] = ()
 
-    def at(self, place: int) -> tuple[Member, ...]:
+    def at(self, replica_id: int) -> tuple[Member, ...]:
         """Return the members in a place. While one replaces another, the older one comes first."""
-        return tuple(sorted((each for each in self.members if each.place == place), key=lambda each: each.number))
+        return tuple(
+            sorted((each for each in self.members if each.replica_id == replica_id), key=lambda each: each.number)
+        )
 
     def numbered(self, number: int) -> Member | None:
         return next((member for member in self.members if member.number == number), None)
@@ -165,13 +167,17 @@ class View(NamedTuple):
         members = self.members
         if members is None or members.index < 0:
             return {}
-        found = {address: place for answer in self.answers.values() for place, address in members_of(answer).waiting}
+        found = {
+            address: replica_id
+            for answer in self.answers.values()
+            for replica_id, address in members_of(answer).waiting
+        }
         for address, answer in self.answers.items():
             if answer["state"] == UNFORMED and answer.get("admission"):
                 found.setdefault(address, int(answer["replica"]))
         joins = None if members.plan is None else members.numbered(members.plan.joins)
         taken = {*self.mistaken, *([] if joins is None else [joins.address])}
-        return {address: place for address, place in found.items() if address not in taken}
+        return {address: replica_id for address, replica_id in found.items() if address not in taken}
 
     @property
     def mistaken(self) -> list[str]:
@@ -207,17 +213,17 @@ class View(NamedTuple):
         for asked, answer in formed.items():
             if member.address in (asked, answer["address"]):
                 return answer
-        if len(members.at(member.place)) > 1:
+        if len(members.at(member.replica_id)) > 1:
             return None
-        return next((answer for answer in formed.values() if answer["replica"] == member.place), None)
+        return next((answer for answer in formed.values() if answer["replica"] == member.replica_id), None)
 
 
 def members_of(answer: StatusReply) -> Members:
     """Return the members of a group as the status of one of its replicas tells them."""
     said = answer.get("membership")
     if said is None:  # an unformed replica knows only the peers with which it was started
-        named = sorted((int(place), str(address)) for place, address in answer["members"].items())
-        return Members(tuple(Member(place, place, address) for place, address in named))
+        named = sorted((int(replica_id), str(address)) for replica_id, address in answer["members"].items())
+        return Members(tuple(Member(replica_id, replica_id, address) for replica_id, address in named))
     plan = said["plan"]
     return Members(
         tuple(

@@ -29,7 +29,7 @@ class DaemonRelease(NamedTuple):
     is what would make it exit at SECURE_LEVEL.
     """
 
-    place: str
+    replica_name: str
     address: str
     release: str | None = None
     level: int = 0
@@ -41,10 +41,10 @@ class DaemonRelease(NamedTuple):
 
     @property
     def group(self) -> str:
-        return self.place.rpartition("/")[0]
+        return self.replica_name.rpartition("/")[0]
 
     def __str__(self) -> str:
-        return f"{self.place} at {self.address}"
+        return f"{self.replica_name} at {self.address}"
 
 
 class Releases(NamedTuple):
@@ -113,15 +113,17 @@ async def _of_group(client: Asked, group: Group, polls: int) -> list[DaemonRelea
     if view.members is None:
         return [DaemonRelease(f"{group.name}/?", address) for address in group.addresses]
     return [
-        _release(f"{group.name}/{member.place}", member.address, view.answer_of(member), view)
+        _release(f"{group.name}/{member.replica_name}", member.address, view.answer_of(member), view)
         for member in sorted(view.members.members)
     ]
 
 
-def _release(place: str, address: str, answer: StatusReply | None, view: View) -> DaemonRelease:
+def _release(replica_name: str, address: str, answer: StatusReply | None, view: View) -> DaemonRelease:
     if answer is None:
-        return DaemonRelease(place, address, refuses=address in view.refusals, is_managed=view.is_managed)
+        return DaemonRelease(replica_name, address, refuses=address in view.refusals, is_managed=view.is_managed)
     levels = tuple(map(str, answer["levels"]))
     waits_for = answer.get("level_waits_for")
     hazard = answer["exposure"]["unsafe"] if "exposure" in answer else ""
-    return DaemonRelease(place, address, str(answer["version"]), int(answer["level"]), levels, waits_for, hazard=hazard)
+    return DaemonRelease(
+        replica_name, address, str(answer["version"]), int(answer["level"]), levels, waits_for, hazard=hazard
+    )

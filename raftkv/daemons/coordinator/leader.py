@@ -56,7 +56,7 @@ class Leader:
 
     def record_recovery(self, txid: bytes, is_committed: bool) -> None:
         events, outcome = self.replica.events, "committed" if is_committed else "aborted"
-        events.add("transaction", f"{events.own_place} recovered a transaction and {outcome} it", txid=txid)
+        events.add("transaction", f"{events.own_name} recovered a transaction and {outcome} it", txid=txid)
 
     # ---- the coordinators' log
 

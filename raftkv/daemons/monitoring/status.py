@@ -133,10 +133,10 @@ def _addresses_by_id(options: DaemonOptions, replica: Replica | None, peers: Pee
         return {str(peer): address for peer, address in sorted(options.peers.items())}
     membership = replica.raft.membership
     found = {
-        membership.place_of(member): peers.directory.address_of(member)
+        membership.replica_id_of(member): peers.directory.address_of(member)
         for member in _newest_last(replica, list(membership.members))
     }
-    return {str(place): found[place] for place in sorted(found)}
+    return {str(replica_id): found[replica_id] for replica_id in sorted(found)}
 
 
 def _membership(replica: Replica, peers: Peers) -> MembershipStatus:
@@ -147,7 +147,7 @@ def _membership(replica: Replica, peers: Peers) -> MembershipStatus:
         "index": raft.membership_index,
         "members": [
             {
-                "place": membership.place_of(member),
+                "place": membership.replica_id_of(member),
                 "number": member,
                 "address": peers.directory.address_of(member),
                 "votes": member in membership.voters,

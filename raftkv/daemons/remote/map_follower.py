@@ -316,7 +316,7 @@ def seats_of(membership: Membership) -> list[tuple[int, str]]:
     living = {seat.replica: seat for seat in membership.seats}
     if not all(voter in living for voter in membership.voters):
         return []
-    return sorted({living[voter].place: living[voter].address for voter in membership.voters}.items())
+    return sorted({living[voter].replica_id: living[voter].address for voter in membership.voters}.items())
 
 
 async def open_controller(address: str, hello: Hello, ssl: ssl.SSLContext | None) -> Channel:

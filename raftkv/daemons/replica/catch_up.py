@@ -75,7 +75,7 @@ class CatchUp:
 
     async def _read(self, action: act.EntriesWanted) -> None:
         replica = self._replica
-        peer_id = replica.place_of(action.to)
+        peer_id = replica.replica_id_of(action.to)
         entries = []
         try:
             entries = await replica.store.kept_log.read(action.first_index, action.last_index)

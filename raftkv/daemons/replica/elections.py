@@ -24,9 +24,9 @@ class Elections:
         """Followers record an election too, so that the event outlives the leader's process."""
         events, term, leader, is_leader = self._events, change.term, change.leader, change.role == "leader"
         if self._was_leader and not is_leader and term == self._led_term:
-            events.add("election", f"{events.own_place} stepped down as the leader of {events.group}")
+            events.add("election", f"{events.own_name} stepped down as the leader of {events.group}")
         elif change.role == "precandidate" and self._followed is not None:
-            events.add("election", f"{events.own_place} no longer hears from its leader {self._name(self._followed)}")
+            events.add("election", f"{events.own_name} no longer hears from its leader {self._name(self._followed)}")
         self._was_leader, self._followed = is_leader, None if is_leader else leader
         if leader is None:
             return
@@ -39,4 +39,4 @@ class Elections:
         self.known_leader, self._led_term = leader, term
 
     def _name(self, member: int) -> str:
-        return self._events.place(self._raft.membership.place_of(member))
+        return self._events.replica_name(self._raft.membership.replica_id_of(member))

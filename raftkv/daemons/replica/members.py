@@ -74,11 +74,11 @@ class Members:
         looks: dict[int, int] = {}
         for member, (_, _, _, last_heard_ms) in replica.raft.peer_progress().items():
             looks[member] = before.get(member, 0) + 1 if last_heard_ms < oldest_ms else 0
-            place = events.place(replica.place_of(member))
+            replica_id = events.replica_name(replica.replica_id_of(member))
             if looks[member] == 2:
-                events.add("member", f"{place} is down: it does not respond to {events.own_place}")
+                events.add("member", f"{replica_id} is down: it does not respond to {events.own_name}")
             elif not looks[member] and before.get(member, 0) >= 2:
-                events.add("member", f"{place} is back")
+                events.add("member", f"{replica_id} is back")
         return looks
 
     def _record_addresses(self) -> None:
@@ -110,29 +110,34 @@ class Members:
     async def _remove(self, request: ChangeMembers) -> list[int]:
         replica = self._replica
         membership = _settled(replica)
-        present, joins = membership.at(request.place), membership.plan and membership.store_of(membership.plan.joins)
+        present, joins = (
+            membership.at(request.replica_id),
+            membership.plan and membership.store_of(membership.plan.joins),
+        )
         if not present or request.store not in (b"", joins):
             return [NOBODY_JOINS, True]
         self._check_seen(request)
-        await self._begin(lambda now_ms: replica.raft.dismiss(request.place, now_ms))
-        replica.events.add("repair", f"{self._options.place(request.place)} is being removed from its group")
+        await self._begin(lambda now_ms: replica.raft.dismiss(request.replica_id, now_ms))
+        replica.events.add(
+            "repair", f"{self._options.replica_name(request.replica_id)} is being removed from its group"
+        )
         return [present[-1], True]
 
     async def _admit(self, request: ChangeMembers) -> list[int]:
-        replica, where = self._replica, self._options.place(request.place)
+        replica, where = self._replica, self._options.replica_name(request.replica_id)
         await caught_up(replica)  # a new leader may not have applied the latest cluster version yet
         address = request.address
         if address is None:
-            present = replica.raft.membership.at(request.place)
+            present = replica.raft.membership.at(request.replica_id)
             if not present:
                 raise BadRequest(f"there is no replica {where}; add it with `raftkv-ctl add {where}=HOST:PORT`")
             address = self._peers.directory.address_of(present[0])
             assert address is not None
-        waiting = await self._who_waits(address, request.place)
+        waiting = await self._who_waits(address, request.replica_id)
         if request.store not in (b"", waiting.store_id):
             raise BadRequest(f"the daemon at {address} has another data directory than the one to admit")
         membership = _settled(replica)
-        present, plan = membership.at(request.place), membership.plan
+        present, plan = membership.at(request.replica_id), membership.plan
         number = membership.replica_of(waiting.store_id)
         if number is not None:
             return [number, plan is None or plan.joins != number]
@@ -157,9 +162,9 @@ class Members:
                     f"or cancel it with `raftkv-ctl remove {where}`"
                 )
             # The joining replica has lost its directory. As a learner, it is safe to remove.
-            await self._begin(lambda now_ms: replica.raft.dismiss(request.place, now_ms))
+            await self._begin(lambda now_ms: replica.raft.dismiss(request.replica_id, now_ms))
         store_id = waiting.store_id
-        await self._begin(lambda now_ms: replica.raft.admit(store_id, request.place, address, now_ms))
+        await self._begin(lambda now_ms: replica.raft.admit(store_id, request.replica_id, address, now_ms))
         number = replica.raft.membership.replica_of(store_id)
         replica.events.add("repair", f"the daemon at {address} was admitted as {where}")
         return [NOBODY_JOINS if number is None else number, False]
@@ -169,16 +174,16 @@ class Members:
         raft = self._replica.raft
         if request.seen < 0 or raft.has_members_of(request.seen):
             return
-        places = sorted({raft.membership.place_of(member) for member in raft.membership.members})
-        members = ", ".join(self._options.place(place) for place in places)
+        replica_ids = sorted({raft.membership.replica_id_of(member) for member in raft.membership.members})
+        members = ", ".join(self._options.replica_name(replica_id) for replica_id in replica_ids)
         raise BadRequest(
             f"another client changed the group's membership; the members are now {members}; check them and retry"
         )
 
-    async def _who_waits(self, address: str, place: int) -> Hello:
+    async def _who_waits(self, address: str, replica_id: int) -> Hello:
         """Return the hello of the daemon at `address`. Raise BadRequest if it is unsuitable, Busy if unreachable."""
         parse_address(address)
-        where = self._options.place(place)
+        where = self._options.replica_name(replica_id)
         try:
             channel = await Channel.open(address, self._hello(), ssl=self._options.client_ssl)
         except HandshakeRefused as error:
@@ -193,7 +198,7 @@ class Members:
         if (hello.role, hello.gid) != (self._options.role, self._options.gid):
             group = f" of group {hello.gid}" if hello.gid else ""
             raise BadRequest(f"the daemon at {address} can't be {where}: it is a {hello.role}{group}")
-        if hello.replica != place:
+        if hello.replica != replica_id:
             raise BadRequest(f"the daemon at {address} can't be {where}: it was started with --id {hello.replica}")
         if hello.highest < self._store.level.number:
             raise BadRequest(too_old(f"the daemon at {address}", hello.release, self._store.level))

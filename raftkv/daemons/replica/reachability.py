@@ -137,7 +137,7 @@ class Reachability:
             with suppress(RaftKVError):
                 self._replica.transfer(successors[self._own_failures % len(successors)])
                 events = self._replica.events
-                events.add("repair", f"{events.own_place} is transferring its leadership, because {reason}")
+                events.add("repair", f"{events.own_name} is transferring its leadership, because {reason}")
 
     def dial_for_leader(self, client: ClientConnection, request_id: int, request: DialBack | DialPeer) -> None:
         leader = self._replica.raft.leader

@@ -584,15 +584,15 @@ class Replica:
     def _membership_changed(self, action: act.MembershipChanged) -> None:
         membership = action.membership
         members = ", ".join(
-            f"{membership.place_of(member)} at {self.address_of(member)}"
+            f"{membership.replica_id_of(member)} at {self.address_of(member)}"
             f"{'' if member in membership.voters else ' (learner)'}"
             for member in membership.members
         )
         log.info("%s: the members as of index %d are %s", self.name, action.index, members)
         self._notify_membership()
 
-    def place_of(self, peer: int) -> int:
-        return self.raft.membership.place_of(peer)
+    def replica_id_of(self, peer: int) -> int:
+        return self.raft.membership.replica_id_of(peer)
 
     def _notify_membership(self) -> None:
         if not self._stopped:
@@ -612,11 +612,11 @@ class Replica:
             "an old copy of its data directory was restored, or its disk lost fsynced data; if you put the current "
             "directory back, also restart the leader, which rejects this replica until then"
         )
-        log.error("%s: replica %d must be replaced: %s", self.name, self.place_of(action.peer), reason)
+        log.error("%s: replica %d must be replaced: %s", self.name, self.replica_id_of(action.peer), reason)
         self.peers.regressed(action.peer, reason)
 
     def _transfer_ended(self, action: act.TransferEnded) -> None:
-        log.warning("%s: the leadership transfer to %d timed out", self.name, self.place_of(action.target))
+        log.warning("%s: the leadership transfer to %d timed out", self.name, self.replica_id_of(action.target))
 
     def _doubt_ended(self, action: act.DoubtEnded) -> None:
         if len(self.raft.membership.voters) == 1 and self.is_leader:
@@ -632,7 +632,7 @@ class Replica:
 
     def _state_replaced(self, index: int) -> None:
         """Continue from an installed snapshot that ends at entry `index`."""
-        self.events.add("repair", f"{self.events.own_place} has caught up from a snapshot")
+        self.events.add("repair", f"{self.events.own_name} has caught up from a snapshot")
         self.applier.state_replaced(index)
         self._counted_from += max(0, index - max(self.raft.commit_index, self._counted_from))
         self.compaction.deleted(self.machine.dead_ranges())

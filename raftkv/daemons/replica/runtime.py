@@ -71,5 +71,5 @@ class Runtime(Protocol):
     def not_leader(self) -> NotLeader:
         """Return the error that redirects a client to the leader."""
 
-    def place_of(self, peer: int) -> int:
+    def replica_id_of(self, peer: int) -> int:
         """Return the replica ID of the member with this member ID."""

@@ -73,6 +73,6 @@ class Scrub:
             log.warning("%s: no file in use is damaged any more, but the disk may be failing", replica.name)
         else:
             log.error("%s: %s is damaged: %s; the replica must be replaced", replica.name, *damage)
-            replica.events.add("repair", f"{replica.events.own_place} has found a damaged file, and must be replaced")
+            replica.events.add("repair", f"{replica.events.own_name} has found a damaged file, and must be replaced")
         replica.raft.set_damaged(damage is not None)
         replica.wake()

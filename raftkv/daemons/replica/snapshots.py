@@ -101,12 +101,12 @@ class SnapshotTransfers:
                     checkpoint = await self._usable_checkpoint(to)
                 except (StorageError, OSError) as error:
                     log.warning(
-                        "%s: can't create a snapshot for replica %d: %s", replica.name, replica.place_of(to), error
+                        "%s: can't create a snapshot for replica %d: %s", replica.name, replica.replica_id_of(to), error
                     )
                     replica.raft.snapshot_unavailable(to, replica.now_ms())
                 else:
                     self._users.add(to)
-                    peer_id = replica.place_of(to)
+                    peer_id = replica.replica_id_of(to)
                     log.info("%s: sending snapshot at index %d to replica %d", replica.name, checkpoint.index, peer_id)
                     replica.raft.snapshot_offered(
                         to,
@@ -168,7 +168,7 @@ class SnapshotTransfers:
             try:
                 chunk = await self._read(checkpoint, action)
             except (StorageError, OSError) as error:
-                peer_id = replica.place_of(action.to)
+                peer_id = replica.replica_id_of(action.to)
                 log.warning("%s: snapshot for replica %d can't be read: %s", replica.name, peer_id, error)
                 replica.raft.snapshot_unavailable(action.to, replica.now_ms(), snapshot_id=action.snapshot_id)
             else:
@@ -251,7 +251,7 @@ class SnapshotTransfers:
                 message.snapshot_id, message.total_bytes, message.offset, message.chunk
             )
         except (StorageError, OSError) as error:
-            peer_id = replica.place_of(message.source)
+            peer_id = replica.replica_id_of(message.source)
             log.warning("%s: rejected snapshot from replica %d: %s", replica.name, peer_id, error)
             self._reject(message.snapshot_id)
         else:

@@ -281,7 +281,7 @@ class DiskReserve:
 
     def _note(self, member: int, room: DiskRoom) -> None:
         """A new leader acts on each answer, because a dead voter can delay the end of the round by seconds."""
-        self._spaces[member] = Space(self._options.place(self._replica.place_of(member)), room)
+        self._spaces[member] = Space(self._options.replica_name(self._replica.replica_id_of(member)), room)
         if not self._is_settled:
             self._choose_stage(Stage.NOTHING)
 

@@ -234,7 +234,7 @@ class Observer:
                 unheard_s = self._duration_s((group, number), number in status.leader.unheard, now_s)
                 votes = number in membership.voters
                 members.append(
-                    MemberFacts(number, membership.place_of(number), address, store, votes, unheard_s, assigned)
+                    MemberFacts(number, membership.replica_id_of(number), address, store, votes, unheard_s, assigned)
                 )
             return Leadership(replica, status.leader, status.level, membership, tuple(members))
         return None

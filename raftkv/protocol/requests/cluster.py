@@ -115,13 +115,13 @@ class ChangeMembers(AdminRequest):
 
     verb = Verb.MEMBERS
 
-    place: Annotated[int, Meta(ge=0, le=REPLICA_MAX)]
+    replica_id: Annotated[int, Meta(ge=0, le=REPLICA_MAX)]
     address: str | None
     seen: OptionalNumber
     store: bytes = b""
 
     def audit(self) -> dict[str, object]:
-        return {"replica": self.place, "at": self.address}
+        return {"replica": self.replica_id, "at": self.address}
 
 
 class ReplaceReplica(ChangeMembers, tag=int(MemberOp.REPLACE)):

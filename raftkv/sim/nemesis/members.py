@@ -48,11 +48,11 @@ class Operator:
         cluster = self._nemesis.cluster
         return cluster.operator(TIMEOUT_S, cluster.world.rng("operator"))
 
-    async def until_done(self, op: MemberOp, place: int, address: str | None = None) -> None:
+    async def until_done(self, op: MemberOp, replica_id: int, address: str | None = None) -> None:
         """Ask for a change again and again, until the group says that it is over."""
         while True:
             try:
-                change = await self._client.change_members(*self._group.key, op, place, address)
+                change = await self._client.change_members(*self._group.key, op, replica_id, address)
                 if change.is_over:
                     return
             except BadRequest as refusal:
@@ -77,11 +77,11 @@ class Operator:
         if seen.plan is not None or seen.voters <= VOTERS_MIN:
             return False
         await asyncio.sleep(self._nemesis.rng.random())  # meanwhile somebody else may decide by the same picture
-        place = process.options.replica
+        replica_id = process.options.replica
         self._nemesis.cluster.outgoing.add(process.host)
         while True:
             try:
-                await self._client.change_members(*self._group.key, MemberOp.REMOVE, place, seen=seen.index)
+                await self._client.change_members(*self._group.key, MemberOp.REMOVE, replica_id, seen=seen.index)
                 return True
             except BadRequest as refusal:
                 self._nemesis.say(f"refused: {refusal}")
@@ -250,12 +250,12 @@ def come_and_go(nemesis: Nemesis) -> Undo | None:
     async def remove(process: DaemonProcess, operator: Operator) -> None:
         nemesis.damage(process)
         if await operator.remove_if_sound(process):
-            place = process.options.replica
+            replica_id = process.options.replica
             process.lose_disk()
             await asyncio.sleep(draw(nemesis.rng, NEW_MACHINE_S))
             if not process.running:
                 process.start()
-            await operator.until_done(MemberOp.ADD, place, process.options.address)
+            await operator.until_done(MemberOp.ADD, replica_id, process.options.address)
             nemesis.say(f"{process.host} came back as a new one")
             nemesis.cluster.probes.hit("member removed and added")
         nemesis.repaired(process)

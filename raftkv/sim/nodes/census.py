@@ -212,7 +212,7 @@ class Census:
         for number in before.voters:
             if number not in membership.voters and number not in (plan or ()):
                 violated("GroupNeverShrinks", f"{group.id} removed its voter {number}, which nothing replaces")
-        hosts = {seat.place: seat.address.partition(":")[0] for seat in membership.seats}
+        hosts = {seat.replica_id: seat.address.partition(":")[0] for seat in membership.seats}
         if membership.plan is None and len(set(hosts.values())) < len(hosts):
             violated("OneVoterPerHost", f"{group.id} has voters on {sorted(hosts.values())}")
         group.voted_s.update(dict.fromkeys(group.voters, self._scheduler.now))

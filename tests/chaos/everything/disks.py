@@ -83,7 +83,7 @@ class Disks:
         victim = await choose(gid)
         group = scene.cluster.groups[gid]
         bans_before = _bans(group)
-        incident = Incident(scene.cluster.place_of(victim), victim.log_path, victim.log_path.stat().st_size)
+        incident = Incident(scene.cluster.replica_name_of(victim), victim.log_path, victim.log_path.stat().st_size)
         self.incidents.append(incident)
         victim.kill() if kills else victim.pause()
         path = await asyncio.to_thread(_harm_when_stopped, victim, harm, scene.rng)

@@ -243,7 +243,7 @@ def test_a_replica_is_admitted_though_nobody_is_any_more_where_its_options_look_
         clerk.do(clerk.put(b"k", b"1"))
         process = rig.servers[0]
         process.lose_disk()
-        peers = {place: f"{process.host}:{ELSEWHERE + place}" for place in process.options.peers}
+        peers = {replica_id: f"{process.host}:{ELSEWHERE + replica_id}" for replica_id in process.options.peers}
         peers[process.options.replica] = process.options.address
         controllers = (f"{process.host}:{ELSEWHERE}",)
         process.options = dataclasses.replace(process.options, peers=peers, controllers=controllers)
@@ -252,10 +252,10 @@ def test_a_replica_is_admitted_though_nobody_is_any_more_where_its_options_look_
         def advice() -> str:
             return str(process.daemon.status()["admission"]) if process.daemon is not None else ""
 
-        place, group = process.options.replica, rig.cluster.group_of(process)
-        rig.wait_until(lambda: f"raftkv-ctl replace 1/{place} " in advice(), "advice")
+        replica_id, group = process.options.replica, rig.cluster.group_of(process)
+        rig.wait_until(lambda: f"raftkv-ctl replace 1/{replica_id} " in advice(), "advice")
 
-        clerk.do(clerk.controllers.change_members(*group.key, MemberOp.REPLACE, place))
+        clerk.do(clerk.controllers.change_members(*group.key, MemberOp.REPLACE, replica_id))
         rig.wait_until(partial(is_voter, process), "the replica's vote")
         clusters = {server.daemon.store.identity.cluster_id for server in rig.servers if server.daemon is not None}
         assert len(clusters) == 1
@@ -269,7 +269,7 @@ def test_a_daemon_that_finds_nobody_hears_from_the_members_that_it_is_admitted(s
         clerk = rig.clerk()
         clerk.do(clerk.put(b"k", b"1"))
         old = rig.servers[0]
-        place, group, hosts = old.options.replica, rig.cluster.group_of(old), [*rig.cluster.group_of(old).hosts]
+        replica_id, group, hosts = old.options.replica, rig.cluster.group_of(old), [*rig.cluster.group_of(old).hosts]
         for process in group.processes:
             process.lose_disk()
             process.start()
@@ -280,7 +280,7 @@ def test_a_daemon_that_finds_nobody_hears_from_the_members_that_it_is_admitted(s
         successor = rig.cluster.add_machine(old)
         address = successor.options.address
         peers = {other: f"{successor.host}:{ELSEWHERE + other}" for other in old.options.peers}
-        successor.options = dataclasses.replace(successor.options, peers={**peers, place: address})
+        successor.options = dataclasses.replace(successor.options, peers={**peers, replica_id: address})
         for source, target in itertools.permutations([*hosts, successor.host], 2):
             rig.network.link(source, target).extra_s = LATE_S
         successor.start()
@@ -289,7 +289,7 @@ def test_a_daemon_that_finds_nobody_hears_from_the_members_that_it_is_admitted(s
         def is_member() -> bool:
             return successor.daemon is not None and successor.daemon.replica is not None
 
-        clerk.do(clerk.controllers.change_members(*group.key, MemberOp.REPLACE, place, address))
+        clerk.do(clerk.controllers.change_members(*group.key, MemberOp.REPLACE, replica_id, address))
         rig.wait_until(is_member, "word of its admission")
 
 
@@ -299,18 +299,18 @@ def test_a_group_of_one_moves_by_the_command_that_its_successor_names() -> None:
         clerk = rig.clerk()
         clerk.do(clerk.put(b"k", b"1"))
         old = rig.servers[0]
-        place, group = old.options.replica, rig.cluster.group_of(old)
+        replica_id, group = old.options.replica, rig.cluster.group_of(old)
         successor = rig.cluster.add_machine(old)
         address = successor.options.address
-        successor.options = dataclasses.replace(successor.options, peers={place: address})
+        successor.options = dataclasses.replace(successor.options, peers={replica_id: address})
         successor.start()
 
         def advice() -> str:
             return str(successor.daemon.status()["admission"]) if successor.daemon is not None else ""
 
-        command = f"`raftkv-ctl replace {successor.options.place(place)} {address}`"
+        command = f"`raftkv-ctl replace {successor.options.replica_name(replica_id)} {address}`"
         rig.wait_until(lambda: command in advice(), "advice")
-        clerk.do(clerk.controllers.change_members(*group.key, MemberOp.REPLACE, place, address))
+        clerk.do(clerk.controllers.change_members(*group.key, MemberOp.REPLACE, replica_id, address))
         rig.wait_until(partial(is_voter, successor), "the replica's vote")
 
 
@@ -320,7 +320,7 @@ def test_a_daemon_that_others_would_look_for_elsewhere_is_not_admitted() -> None
         clerk = rig.clerk()
         clerk.do(clerk.put(b"k", b"1"))
         old = rig.servers[0]
-        place, group = old.options.replica, rig.cluster.group_of(old)
+        replica_id, group = old.options.replica, rig.cluster.group_of(old)
         successor = rig.cluster.add_machine(old)
         listen = successor.options.listen
         successor.options = dataclasses.replace(successor.options, peers=old.options.peers)
@@ -330,7 +330,7 @@ def test_a_daemon_that_others_would_look_for_elsewhere_is_not_admitted() -> None
 
         async def replace() -> str:
             try:
-                await clerk.controllers.change_members(*group.key, MemberOp.REPLACE, place, listen)
+                await clerk.controllers.change_members(*group.key, MemberOp.REPLACE, replica_id, listen)
             except BadRequest as refusal:
                 return str(refusal)
             return "admitted"
@@ -410,9 +410,11 @@ def test_a_group_that_was_down_while_all_controllers_moved_hears_from_them() -> 
             old.excuses = 1  # it is sent away
             successor = rig.cluster.add_machine(old)
             successor.start()
-            place = old.options.replica
+            replica_id = old.options.replica
             clerk.do(
-                clerk.controllers.change_members("controller", 0, MemberOp.REPLACE, place, successor.options.address)
+                clerk.controllers.change_members(
+                    "controller", 0, MemberOp.REPLACE, replica_id, successor.options.address
+                )
             )
             rig.wait_until(partial(is_voter, successor), "the controller's vote")
             rig.cluster.retire(old)

@@ -55,12 +55,12 @@ class Group:
             self.raft.committed_membership = membership
         self.peers.discovery.membership_changed()
 
-    def hears(self, place: int, store: bytes, number: int, address: str = "") -> Connection:
+    def hears(self, replica_id: int, store: bytes, number: int, address: str = "") -> Connection:
         """A replica dials this one. Raise what refuses it."""
         connection = Connection()
         hello = Hello(
-            role="controller", replica=place, store_id=store, purpose="peer", formed=number >= 0, number=number,
-            address=address or f"new:{place}", boot=store[:8], level=1,
+            role="controller", replica=replica_id, store_id=store, purpose="peer", formed=number >= 0, number=number,
+            address=address or f"new:{replica_id}", boot=store[:8], level=1,
         )  # fmt: skip
 
         async def dial() -> None:

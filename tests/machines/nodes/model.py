@@ -210,11 +210,14 @@ class Model:
     def _admit(self, group, body):
         old = self.memberships[group]
         assert type(body) is not RemoveReplica
-        number, leaves = old.given + 1, old.at(body.place)
+        number, leaves = old.given + 1, old.at(body.replica_id)
         self.memberships[group] = replace(
             old,
             voters=(*(voter for voter in old.voters if voter not in leaves), number),
             stores=(*(pair for pair in old.stores if pair[0] not in leaves), (number, body.store)),
-            seats=(*(seat for seat in old.seats if seat.replica not in leaves), Seat(number, body.place, body.address)),
+            seats=(
+                *(seat for seat in old.seats if seat.replica not in leaves),
+                Seat(number, body.replica_id, body.address),
+            ),
             given=number,
         )

@@ -56,7 +56,7 @@ def voters_of(group: Group, view: View) -> list[Voter]:
     if view.members is None:
         return [Voter(address, address, None) for address in group.addresses]
     members = sorted(member for member in view.members.members if member.votes)
-    return [voter(group, member.place, member.address, view.answer_of(member)) for member in members]
+    return [voter(group, member.replica_id, member.address, view.answer_of(member)) for member in members]
 
 
 async def warn_after_change(

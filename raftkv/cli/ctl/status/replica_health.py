@@ -97,7 +97,9 @@ class _GroupReport:
     def add_unresponsive(self, address: str, refusal: RaftKVError | None) -> None:
         """Add the row and the problem of a replica that is down or refuses this client."""
         members, change = self._members, _change_of(address, self._members)
-        replica_id = None if members is None else {each.address: each.place for each in members.members}.get(address)
+        replica_id = (
+            None if members is None else {each.address: each.replica_id for each in members.members}.get(address)
+        )
         if replica_id is None and members is not None and members.index >= 0:
             return  # a former member
         if refusal is not None:
@@ -175,9 +177,9 @@ class _GroupReport:
             self._notice(mistake_text(address))
         for member in members.members:
             other = view.answers.get(member.address)
-            if other is not None and other["replica"] != member.place and view.answer_of(member) is None:
+            if other is not None and other["replica"] != member.replica_id and view.answer_of(member) is None:
                 self._problem(
-                    f"{label}/{member.place} is down: the daemon at {member.address} was started with "
+                    f"{label}/{member.replica_id} is down: the daemon at {member.address} was started with "
                     f"--id {other['replica']}"
                 )
 
@@ -252,9 +254,9 @@ def _plan_text(label: str, members: Members) -> str:
     if joins is None:
         return f"a change of members is under way{waits}"
     if plan.leaves < 0:
-        return f"{label}/{joins.place} at {joins.address} is being added{waits}"
+        return f"{label}/{joins.replica_id} at {joins.address} is being added{waits}"
     old = f", which was at {leaves.address}," if leaves is not None and leaves.address != joins.address else ""
-    return f"{label}/{joins.place}{old} is being replaced by the daemon at {joins.address}{waits}"
+    return f"{label}/{joins.replica_id}{old} is being replaced by the daemon at {joins.address}{waits}"
 
 
 def _admission_text(label: str, replica_id: int, address: str, view: View) -> str:

@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from raftkv.client.admin.controllers import Controllers
 
 
-def place_of(process: LocalProcess) -> ReplicaName:
+def replica_name_of(process: LocalProcess) -> ReplicaName:
     return ReplicaName(process.role if process.gid is None else str(process.gid), process.id)
 
 
 async def can_admit(client: Controllers, state: LocalState, process: LocalProcess) -> bool:
     """Return whether a majority of the group to which `process` belongs has its data, and can take it in."""
-    group = [peer.addr for peer in state.processes if place_of(peer).group == place_of(process).group]
+    group = [peer.addr for peer in state.processes if replica_name_of(peer).group == replica_name_of(process).group]
     view = await look(client, group)
     return view.members is not None and view.members.index >= 0 and len(view.living) >= view.members.quorum
 
@@ -36,20 +36,20 @@ async def admit(state: LocalState, access: Access, process: LocalProcess, timeou
 
     Return when it has the data. Raises LocalFailure and RaftKVError.
     """
-    place = place_of(process)
+    replica_name = replica_name_of(process)
     async with _session(state, access, timeout_s) as session:
         client = session.controllers({})
-        group = await find_group(client, state.controllers, str(place), place)
+        group = await find_group(client, state.controllers, str(replica_name), replica_name)
         members = (await look(client, group.addresses)).members
-        op = MemberOp.REPLACE if members is not None and members.at(place.id) else MemberOp.ADD
-        await change(session, f"{op.name.title()} {place}", op, place, process.addr, {})
+        op = MemberOp.REPLACE if members is not None and members.at(replica_name.id) else MemberOp.ADD
+        await change(session, f"{op.name.title()} {replica_name}", op, replica_name, process.addr, {})
 
 
 async def dismiss(state: LocalState, access: Access, process: LocalProcess, timeout_s: float) -> None:
     """Let the replica `process` leave its group. Raises LocalFailure and RaftKVError."""
-    place = place_of(process)
+    replica_name = replica_name_of(process)
     async with _session(state, access, timeout_s) as session:
-        await change(session, f"Remove {place}", MemberOp.REMOVE, place, None, {})
+        await change(session, f"Remove {replica_name}", MemberOp.REMOVE, replica_name, None, {})
 
 
 async def has_controller(state: LocalState, access: Access, timeout_s: float) -> bool:

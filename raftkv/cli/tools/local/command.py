@@ -219,7 +219,7 @@ _change_timeout = option(
 @_place
 @_data_dir
 @_change_timeout
-def add(place: str, data_dir: Path | None, timeout_s: float) -> None:
+def add(replica_name: str, data_dir: Path | None, timeout_s: float) -> None:
     """Add a replica to a group and wait until it has caught up.
 
     \b
@@ -228,21 +228,23 @@ def add(place: str, data_dir: Path | None, timeout_s: float) -> None:
 
     Equivalent to starting a daemon with an empty data directory and running `raftkv-ctl Add`.
     """
-    local_members.add(_directory(data_dir), parse_replica_name("local add", place.encode()), timeout_s, note)
+    local_members.add(_directory(data_dir), parse_replica_name("local add", replica_name.encode()), timeout_s, note)
 
 
 @local.command()
 @_place
 @_data_dir
 @_change_timeout
-def remove(place: str, data_dir: Path | None, timeout_s: float) -> None:
+def remove(replica_name: str, data_dir: Path | None, timeout_s: float) -> None:
     """Remove a replica from its group, stop it, and delete its data.
 
     \b
       raftkv local remove 1/3
       raftkv local remove coordinator/2
     """
-    local_members.remove(_directory(data_dir), parse_replica_name("local remove", place.encode()), timeout_s, note)
+    local_members.remove(
+        _directory(data_dir), parse_replica_name("local remove", replica_name.encode()), timeout_s, note
+    )
 
 
 def _fault_command(action: Callable[[Faults, Sequence[str]], None], summary: str, example: str, details: str) -> None:

@@ -17,7 +17,7 @@ from raftkv.cli import interrupts
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.tools.local import cluster
-from raftkv.cli.tools.local.admission import place_of
+from raftkv.cli.tools.local.admission import replica_name_of
 from raftkv.cli.tools.local.cluster import Say
 from raftkv.cli.tools.local.ready import STATUS_TIMEOUT_S, Children, Unadmitted, wait_for_process
 from raftkv.cli.tools.local.state import LocalProcess, LocalState, is_paused, is_running
@@ -60,8 +60,8 @@ class Faults:
 
     def start(self, names: Sequence[str]) -> None:
         with self._select("start", names, self._is_down) as processes:
-            for place in (place_of(process) for process in processes if self._is_paused(process)):
-                raise LocalFailure(f"{place} is paused; `raftkv local resume {place}` continues it")
+            for replica_name in (replica_name_of(process) for process in processes if self._is_paused(process)):
+                raise LocalFailure(f"{replica_name} is paused; `raftkv local resume {replica_name}` continues it")
             dead = list(filter(self._is_down, processes))
             with cluster.starting(self._data_dir, self._state, dead, False, lambda line: None) as started:
                 interrupts.run(self._wait_for(dead, started))
@@ -74,7 +74,7 @@ class Faults:
                     await wait_for_process(self._data_dir, self._state, process, started, client, self._deadline_s)
                 except Unadmitted:
                     advice = "`raftkv local up` admits it to its group"
-                    raise LocalFailure(f"{place_of(process)} has started without its data; {advice}") from None
+                    raise LocalFailure(f"{replica_name_of(process)} has started without its data; {advice}") from None
 
     def _is_down(self, process: LocalProcess) -> bool:
         return not is_running(self._data_dir, process)
@@ -86,13 +86,13 @@ class Faults:
         return not self._is_down(process) and not self._is_paused(process)
 
     def _require_alive(self, processes: Sequence[LocalProcess]) -> None:
-        for place in (place_of(process) for process in processes if self._is_down(process)):
-            raise LocalFailure(f"{place} is not running; `raftkv local start {place}` starts it")
+        for replica_name in (replica_name_of(process) for process in processes if self._is_down(process)):
+            raise LocalFailure(f"{replica_name} is not running; `raftkv local start {replica_name}` starts it")
 
     def _report(self, named: Sequence[LocalProcess], changed: Sequence[LocalProcess], done: str, why_not: str) -> None:
         for process in named:
-            place = place_of(process)
-            self._say(f"{done} {place} at {process.addr}" if process in changed else f"{place} {why_not}")
+            replica_name = replica_name_of(process)
+            self._say(f"{done} {replica_name} at {process.addr}" if process in changed else f"{replica_name} {why_not}")
 
     # ---- names
 
@@ -112,7 +112,7 @@ class Faults:
     def find(self, command: str, name: str, is_stopped: Callable[[LocalProcess], bool] | None) -> LocalProcess:
         label, _, which = name.lower().partition("/")
         label = label.removesuffix("-1") if label.startswith("coordinator") else label
-        group = [process for process in self._state.processes if place_of(process).group == label]
+        group = [process for process in self._state.processes if replica_name_of(process).group == label]
         named = [process for process in group if which in (LEADER, str(process.id))]
         if not named:
             raise UsageError(
@@ -122,7 +122,7 @@ class Faults:
         if which == LEADER:
             named = list(filter(is_stopped, group)) if is_stopped else []
         if len(named) > 1:
-            places = " ".join(str(place_of(process)) for process in named)
+            places = " ".join(str(replica_name_of(process)) for process in named)
             raise UsageError(f"{command}: {name} is ambiguous, because several replicas are stopped: name {places}")
         return named[0] if named else interrupts.run(self._leader(name, group))
 

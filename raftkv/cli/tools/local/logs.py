@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from raftkv.cli.output.forms import printable
 from raftkv.cli.output.printers import has_lost_reader, write_all
-from raftkv.cli.tools.local.admission import place_of
+from raftkv.cli.tools.local.admission import replica_name_of
 from raftkv.cli.tools.local.cluster import require_state
 from raftkv.cli.tools.local.faults import Faults
 from raftkv.cli.tools.local.ready import STATUS_TIMEOUT_S, log_path
@@ -46,7 +46,9 @@ def print_logs(data_dir: Path, names: Sequence[str], tail: int | None, follow: b
     named = [Faults(data_dir, STATUS_TIMEOUT_S, print).find("local logs", name, None) for name in names]
     latest = defaultdict[str, Line](Line)
     while sys.stdout is not None and not has_lost_reader(out := sys.stdout.buffer):
-        paths = {str(place_of(each)): log_path(data_dir, each) for each in named or require_state(data_dir).processes}
+        paths = {
+            str(replica_name_of(each)): log_path(data_dir, each) for each in named or require_state(data_dir).processes
+        }
         logs, width = [_new_lines(path, name, latest, follow) for name, path in paths.items()], max(map(len, paths))
         for line in heapq.merge(*(log if tail is None else deque(log, min(tail, sys.maxsize)) for log in logs)):
             text = printable(line.text.rstrip(b"\n")).encode()

@@ -19,7 +19,7 @@ from raftkv.cli.ctl.shards.migration_wait import wait_for_level
 from raftkv.cli.ctl.status.command import coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.output.printers import note
-from raftkv.cli.tools.local.admission import admit, can_admit, place_of
+from raftkv.cli.tools.local.admission import admit, can_admit, replica_name_of
 from raftkv.cli.tools.local.security import Access
 from raftkv.cli.tools.local.state import LocalProcess, LocalState
 from raftkv.client.admin.status import UNFORMED, Poller, leader_of, poll_status
@@ -267,8 +267,10 @@ def _end_of(data_dir: Path, process: LocalProcess, child: subprocess.Popen[bytes
     if child.returncode != ExitCode.REFUSED_FOR_GOOD:
         return failure
     # As after a `raftkv-ctl remove`.
-    place = place_of(process)
-    return LocalFailure(f"{failure}; if it is no longer needed, `raftkv local remove {place}` removes it and its data")
+    replica_name = replica_name_of(process)
+    return LocalFailure(
+        f"{failure}; if it is no longer needed, `raftkv local remove {replica_name}` removes it and its data"
+    )
 
 
 def _failure(data_dir: Path, process: LocalProcess, what: str, exit_code: ExitCode) -> LocalFailure:

@@ -39,8 +39,8 @@ class EventLog:
 
     def __init__(self, options: DaemonOptions, clock: Callable[[], float]) -> None:
         self.group = options.group.title
-        self.place = options.place
-        self.own_place = options.place(options.replica)
+        self.replica_name = options.replica_name
+        self.own_name = options.replica_name(options.replica)
         self._name = options.name
         self._clock = clock
         self._records: defaultdict[Kind, deque[_Record]] = defaultdict(lambda: deque(maxlen=RECORDS_MAX))
@@ -59,7 +59,7 @@ class EventLog:
         """Record an event. One that several replicas see needs a `shared_id`, which is unique within the group."""
         now_s = self._clock()
         self._added += 1
-        event_id = shared_id or f"{self.own_place} {now_s} {self._added}"
+        event_id = shared_id or f"{self.own_name} {now_s} {self._added}"
         self._records[kind].append(_Record(self._added, event_id, now_s, kind, text[:TEXT_CHARACTERS_MAX], txid, key))
         log.log(level, "%s: %s", self._name, text)
 

@@ -174,7 +174,7 @@ class DaemonCollector:
             "raftkv_raft_proposals_pending": replica.writes.pending if replica else 0,
             "raftkv_raft_proposals_failed_total": replica.writes.failed if replica else 0,
             "raftkv_raft_peer_lag_entries": {
-                (str(raft.membership.place_of(peer)),): max(0, raft.last_index - match)
+                (str(raft.membership.replica_id_of(peer)),): max(0, raft.last_index - match)
                 for peer, (match, *_) in peers.items()
                 if raft
             },

@@ -62,7 +62,7 @@ class Directory:
         """Return the replica ID of the member with this member ID."""
         seat, hello = self._seat(peer), self.hellos.get(peer)
         if seat is not None:
-            return seat.place
+            return seat.replica_id
         return peer if hello is None else hello.replica
 
     def _seat(self, peer: int) -> Seat | None:

@@ -122,6 +122,6 @@ class Discovery:
         for member in membership.members:
             seat = membership.seat_of(member)
             if seat is None or member in connected:
-                seat = Seat(member, membership.place_of(member), directory.address_of(member) or "")
+                seat = Seat(member, membership.replica_id_of(member), directory.address_of(member) or "")
             seats.append(seat)
         return tuple(seats)

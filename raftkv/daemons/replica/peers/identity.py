@@ -105,7 +105,7 @@ class IdentityCheck:
         self._check_floor(hello)
         if hello.breaks_leases and options.reads == "lease":
             raise WrongPeer(
-                f"{options.name} runs with --reads lease, so {options.place(hello.replica)} needs an "
+                f"{options.name} runs with --reads lease, so {options.replica_name(hello.replica)} needs an "
                 f"--election-timeout of at least {ELECTION_TIMEOUT_MS_FOR_LEASES}ms; restart it with one"
             )
         if self._directory.replica is None and not hello.formed:
@@ -159,7 +159,7 @@ class IdentityCheck:
         if hello.highest < release.lowest:
             if len(refusals) >= MEMBERS_MAX:
                 refusals.clear()
-            refusals[hello.replica] = below_floor(self._options.place(hello.replica), hello.release, release)
+            refusals[hello.replica] = below_floor(self._options.replica_name(hello.replica), hello.release, release)
             raise WrongPeer(refusals[hello.replica])
 
     def _check_cluster_version(self, hello: Hello) -> None:
@@ -171,7 +171,7 @@ class IdentityCheck:
             self._fatal(too_old(self._options.name, mine.name, Level(hello.level, hello.release)))
 
     def _unknown_text(self, hello: Hello) -> str:
-        name = self._options.place(hello.replica)
+        name = self._options.replica_name(hello.replica)
         address = hello.address or "HOST:PORT"
         replica = self._directory.replica
         assert replica is not None
@@ -188,7 +188,7 @@ class IdentityCheck:
         return f"{text}. `{command}` lets the daemon there in; or bring its own directory back"
 
     def _removed_text(self, hello: Hello) -> str:
-        name = self._options.place(hello.replica)
+        name = self._options.replica_name(hello.replica)
         if self._options.supervision is not None:
             return f"{name} at {hello.address} has been replaced"
         where = f"the one at {hello.address}" if hello.address else "this one"

@@ -71,7 +71,7 @@ class Inbound:
 
     def regressed(self, peer: int, reason: str) -> None:
         """Disconnect `peer` and refuse it from now on, because it has lost entries that it had acknowledged."""
-        text = f"{self._options.place(self._directory.replica_id_of(peer))} must be replaced: {reason}"
+        text = f"{self._options.replica_name(self._directory.replica_id_of(peer))} must be replaced: {reason}"
         self._identity.ban(peer, text)
         self._transport.admitted.pop(peer, None)
         inbound = self._transport.inbound.pop(peer, None)
@@ -92,7 +92,7 @@ class Inbound:
         try:
             if there is not None and (there.store_id, there.boot) == (before.store_id, before.boot):
                 if hello.store_id != before.store_id:
-                    name = self._options.place(hello.replica)
+                    name = self._options.replica_name(hello.replica)
                     raise WrongPeer(f"the daemon at {before.address} also runs as {name}; stop one of the two")
                 raise ReplicaMustBeReplaced(
                     f"its data directory is a copy of the one in use by the process at {before.address}; "

@@ -50,7 +50,7 @@ class Versions:
         directory = self._directory
         for peer in self._other_members():
             if self.is_silent(peer):
-                name = self._options.place(directory.replica_id_of(peer))
+                name = self._options.replica_name(directory.replica_id_of(peer))
                 advice = f"start it again, or remove it if its disk is lost (`raftkv-ctl remove {name}`)"
                 return f"{self._describe(peer)} is silent: {advice}"
             hello = directory.hellos[peer]
@@ -92,7 +92,9 @@ class Versions:
         return self.role_obstacle
 
     def _describe(self, peer: int) -> str:
-        return f"{self._options.place(self._directory.replica_id_of(peer))} at {self._directory.address_of(peer)}"
+        return (
+            f"{self._options.replica_name(self._directory.replica_id_of(peer))} at {self._directory.address_of(peer)}"
+        )
 
     def _other_members(self) -> list[int]:
         directory = self._directory

@@ -73,7 +73,7 @@ class Room:
             reserve_bytes = room.reserve_bytes + (0 if self._options.supervision is None else NODE_MARGIN_BYTES)
             if COPIES * (self._copied_bytes + size_bytes - copied_bytes) > room.free_bytes - reserve_bytes:
                 raise Unavailable(
-                    f"paused because the disk of replica {self._gid}/{replica.place_of(member)} is nearly full: "
+                    f"paused because the disk of replica {self._gid}/{replica.replica_id_of(member)} is nearly full: "
                     f"{room.free_bytes >> 20} MiB are free, and {reserve_bytes >> 20} MiB are reserved; "
                     "free some space there, or move the shard to another group"
                 )
