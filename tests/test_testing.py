@@ -19,7 +19,7 @@ import redis
 from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.testing import ClusterError, cluster
 from tests.system.resp import Resp
 from tests.waiting import HANG_S, wait_until
@@ -69,8 +69,8 @@ def test_it_begins_at_the_latest_level_and_commits_across_groups(options, daemon
         with SyncControllers(running.controllers, timeout_s=HANG_S) as controllers:
             shard_map = controllers.query()
             groups = [running.controllers, *shard_map.groups.values(), *controllers.coordinators().values()]
-            levels = [controllers.status_of(address)["level"] for group in groups for address in group]
-        assert levels == [PRESENT.highest] * daemons
+            cluster_versions = [controllers.status_of(address)["level"] for group in groups for address in group]
+        assert cluster_versions == [PRESENT.highest] * daemons
         assert shard_map.shards == options.get("shards", 10)
         keys = {shard_map.owners[shard_of(key, shard_map.shards)]: key for key in (b"%d" % n for n in range(100))}
         assert len(keys) == options.get("groups", 2)

@@ -44,10 +44,10 @@ class ShardAtRest:
 
     def _settle(self, commits: list[list[Write]]) -> None:
         scratch = KvMachine(self._machine.gid)  # its time is 0, so that the shard's clock is as given
-        scratch.set_level(self._machine.level)
+        scratch.set_cluster_version(self._machine.cluster_version)
         scratch.shards.owners = self._machine.shards.owners
         meta = unpack_meta(self._shard.meta_row())._replace(clock_ms=self._clock_ms)
-        shard = Shard(self._shard.number, meta, scratch.level)
+        shard = Shard(self._shard.number, meta, scratch.cluster_version)
         for writes in commits:
             scratch.collection_writes.commit(self._view, shard, writes)
         for key, undo in scratch.receipts.pending(self._view, shard, self._clock_ms):

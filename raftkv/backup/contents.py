@@ -23,7 +23,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.users import UserTable
 from raftkv.protocol.users import Mode, User
 from raftkv.storage.engine import StorageEngine
-from raftkv.storage.store import read_level
+from raftkv.storage.store import read_cluster_version
 
 
 class Contents:
@@ -40,7 +40,7 @@ class Contents:
         for group, engine in zip(manifest.groups, engines, strict=True):
             machine = KvMachine(group.gid) if group.role == "shardkv" else CoordinatorMachine()
             machine.load(engine)
-            machine.set_level(read_level(f"{group.role} {group.gid}", engine).number)
+            machine.set_cluster_version(read_cluster_version(f"{group.role} {group.gid}", engine).number)
             if isinstance(machine, KvMachine):
                 self._machines[group.gid] = machine, engine
             else:

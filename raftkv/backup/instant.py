@@ -25,8 +25,8 @@ from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.levels import FLOOR, PRESENT
 from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.replies.restores import CLOSED
@@ -80,7 +80,7 @@ async def take(client: BackupClient, stores: Sequence[str] = ()) -> AsyncIterato
     `stores` are the ids of the replicas that should make the copies if they can, the best first. Raise BackupError,
     Denied, NotAuthenticated, or Unavailable with the last reason if all tries fail.
     """
-    check_level(standing := await client.standing())
+    check_cluster_version(standing := await client.standing())
     client.has_users = standing.auth.users_num > 0
     left: dict[int, tuple[str, ...]] = {}
     for number in range(1, TRIES_MAX + 1):
@@ -105,20 +105,20 @@ async def take(client: BackupClient, stores: Sequence[str] = ()) -> AsyncIterato
 
 def check_floor(standing: ConfigReply) -> None:
     """Raise BackupError if the cluster version is below the floor, where a backup or restore could be incomplete."""
-    if standing.level.number < FLOOR.number:
+    if standing.cluster_version.number < FLOOR.number:
         raise BackupError(
-            f"the cluster has version {standing.level.number}, and this client requires version {FLOOR.number}: run "
+            f"the cluster has version {standing.cluster_version.number}, and this client requires version {FLOOR.number}: run "
             f"`raftkv-ctl upgrade` first, or use raftkv-ctl of release {FLOOR.release}; nothing was changed"
         )
 
 
-def check_level(standing: ConfigReply) -> None:
+def check_cluster_version(standing: ConfigReply) -> None:
     """Raise BackupError unless this release supports the cluster version."""
     check_floor(standing)
-    if standing.level.number > PRESENT.highest:
+    if standing.cluster_version.number > PRESENT.highest:
         raise BackupError(
-            f"cluster version {standing.level.number} is too new for this client: use release "
-            f"{standing.level.release} or later"
+            f"cluster version {standing.cluster_version.number} is too new for this client: use release "
+            f"{standing.cluster_version.release} or later"
         )
 
 
@@ -169,7 +169,7 @@ class _Attempt:
         files = tuple(copy.files for copy in copies)
         manifest = Manifest(
             cluster_id,
-            standing.level.number,
+            standing.cluster_version.number,
             self._number,
             standing.cluster_time_ms,
             clock.at_ms(made_s),

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from raftkv import __version__
 from raftkv.backup.errors import BackupError
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.messages import ROLES
 from raftkv.storage.checkpoint import PART_NAME, Part
@@ -69,7 +69,7 @@ class Manifest(NamedTuple):
     """
 
     cluster_id: str
-    level: int
+    cluster_version: int
     write_barrier: int
     cluster_time_ms: int
     made_ms: int
@@ -114,7 +114,7 @@ class Manifest(NamedTuple):
         """Return the file's content. The keys are a stored format, so they don't follow the names of the fields."""
         backup = {
             "cluster_id": self.cluster_id,
-            "level": self.level,
+            "level": self.cluster_version,
             "halt": self.write_barrier,
             "map_time_ms": self.cluster_time_ms,
             "made_ms": self.made_ms,
@@ -198,7 +198,10 @@ def _is_consistent(manifest: Manifest) -> bool:
         and max(abs(manifest.made_ms), abs(manifest.clock_ms)) <= _MADE_MS_MAX
         and len(manifest.lags_ms) in (0, len(groups))
         and all(0 <= lag_ms <= _MADE_MS_MAX for lag_ms in manifest.lags_ms)
-        and all(0 <= number <= NUMBER_MAX for number in (manifest.level, manifest.cluster_time_ms, manifest.number))
+        and all(
+            0 <= number <= NUMBER_MAX
+            for number in (manifest.cluster_version, manifest.cluster_time_ms, manifest.number)
+        )
         and len(groups) == len(manifest.groups)
         and all(group.role in ROLES and group.store for group in manifest.groups)  # both become parts of paths
         and 0 < len(manifest.places) <= SHARDS_MAX

@@ -21,7 +21,7 @@ import msgpack
 from raftkv.backup.at_rest import Saved, SavedCollection
 from raftkv.backup.clocks import Ttls, left_after
 from raftkv.backup.errors import BackupError
-from raftkv.backup.instant import check_level
+from raftkv.backup.instant import check_cluster_version
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
@@ -308,7 +308,7 @@ def _retimed(
 async def check_target(client: BackupClient, kv: RaftKV) -> None:
     """Refuse a cluster that is in use, by reads alone: to begin a restore would close its empty groups for a moment."""
     standing = await client.standing()
-    check_level(standing)
+    check_cluster_version(standing)
     if not standing.restore.is_on and ShardMap.decode(standing.encoded_map).groups:
         first = kv._scanner(KeyRange(b""), keys_only=True).batches(1)  # `scan` skips collections
         if [pair async for batch in first for pair in batch]:

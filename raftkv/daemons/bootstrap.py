@@ -88,7 +88,7 @@ class FirstStart:
         self._joining = True
         number = membership.replica_of(store.identity.store_id)
         assert number is not None
-        store.admitted(number, store.release.level(0 if hello is None else hello.level))
+        store.admitted(number, store.release.cluster_version(0 if hello is None else hello.cluster_version))
         if hello is not None and hello.cluster_id:
             store.set_cluster_id(hello.cluster_id)
 
@@ -155,7 +155,7 @@ class FirstStart:
             else:
                 cluster_id = channel.server_hello.cluster_id
                 channel.close()
-                self._guard.check(channel.server_hello.level, store.identity.requires_key)
+                self._guard.check(channel.server_hello.cluster_version, store.identity.requires_key)
                 if cluster_id and not store.identity.cluster_id:
                     store.set_cluster_id(cluster_id)
                     log.info("%s: joined cluster %s", self._options.name, cluster_id.hex())

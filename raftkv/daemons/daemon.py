@@ -41,8 +41,8 @@ from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.cluster_versions import PRESENT, SECURE_VERSION, Release
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
-from raftkv.protocol.levels import PRESENT, SECURE_LEVEL, Release
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.requests.cluster import Forwards, GetHealth, GetStatus, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
@@ -151,10 +151,10 @@ class Daemon:
         """
         options, machine = self.options, self.machine
         store = await self._open_store()
-        level = store.identity.level.number
-        needs_auth = level >= SECURE_LEVEL and bool(self._guard.hazards().without_auth)
+        cluster_version = store.identity.cluster_version.number
+        needs_auth = cluster_version >= SECURE_VERSION and bool(self._guard.hazards().without_auth)
         self.logins = Logins(options, store, machine.users, presumes_on=needs_auth)
-        self._guard.check(level, self.logins.is_on)
+        self._guard.check(cluster_version, self.logins.is_on)
         if isinstance(machine, KvMachine):
             self.logins.locked_keys = machine.participants.locked_keys
         self._peers = Peers(

@@ -140,7 +140,7 @@ class Member:
         self._guard.warn(self._logins.is_on)
 
     def _check_exposure(self) -> None:
-        self._guard.check(self._store.identity.level.number, self._logins.is_on)
+        self._guard.check(self._store.identity.cluster_version.number, self._logins.is_on)
 
     def _transfer(self, client: ClientConnection, request_id: int, request: Transfer) -> None:
         target, voters = request.target, self.replica.raft.membership.voters
@@ -172,7 +172,7 @@ class Member:
             self.role_changed(*self._raft_role)
             self._on_serving()
 
-    def level_appended(self) -> None:
+    def cluster_version_appended(self) -> None:
         if not self.is_serving:
             self._failpoints.pass_by("replica appended floor", lambda: None)
 

@@ -20,8 +20,8 @@ from raftkv.kubernetes import labeler, pod
 from raftkv.kubernetes.api import Kubernetes
 from raftkv.kubernetes.nodes import Nodes
 from raftkv.kubernetes.release import UPGRADE_FIRST, Generated, Release, Values
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.durations import parse_duration
-from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.security.pem_files import BadTls
 
 log = logging.getLogger("raftkv.kubernetes")

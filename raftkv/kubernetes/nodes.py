@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.kubernetes.api import Pod
-from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 
 log = logging.getLogger(__name__)
 
@@ -53,8 +53,10 @@ class Nodes:
         """Return the controllers' cluster version; None if none of them responds."""
         report = _run_ctl("upgrade", "--dry-run").stdout  # its exit status only says whether an upgrade could start
         daemons = json.loads(report or "{}").get("daemons", ())
-        levels = (each["level"] for each in daemons if each["replica"].startswith("controller/") and each["release"])
-        return max(levels, default=None)
+        cluster_versions = (
+            each["level"] for each in daemons if each["replica"].startswith("controller/") and each["release"]
+        )
+        return max(cluster_versions, default=None)
 
     def is_too_old(self, pod: Pod) -> bool:
         """Whether the pod's chart or image predates the floor. Such a node has no /servingz."""

@@ -20,7 +20,7 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes import labeler
 from raftkv.kubernetes.api import Claim, Kubernetes, Pod, StatefulSet
 from raftkv.kubernetes.nodes import Nodes, NotYet, Waits, check_dns_caches
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 log = logging.getLogger(__name__)

@@ -26,7 +26,6 @@ from raftkv.machines.codec import COORDINATOR_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.coordinator import Begin, Decide, End, Fence, Settle, TakeOver, Unfence
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
-from raftkv.machines.leveled import Leveled, on
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
     CLUSTER_TIME_KEY,
@@ -43,6 +42,7 @@ from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_M
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txids import txid_ms
 from raftkv.machines.users import UserTable
+from raftkv.machines.versioned import Versioned, on
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.read_plan import ReadPlan
 
@@ -76,7 +76,7 @@ class Record(NamedTuple):
     ended_ms: int
 
 
-class CoordinatorMachine(Leveled):
+class CoordinatorMachine(Versioned):
     """The coordinators' state machine.
 
     `open` has the records of transactions that haven't ended, by txid. `addresses` has the controllers' addresses.
@@ -230,7 +230,7 @@ class CoordinatorMachine(Leveled):
             self.cluster_time_ms = command.cluster_time_ms
             view.put(CLUSTER_TIME_KEY, pack_u64(self.cluster_time_ms))
         horizon_ms = self.cluster_time_ms - OUTCOME_LIFETIME_MS
-        self.sweep_pending = sweep(view, [RECORD_PREFIX], horizon_ms, self.level, self._is_garbage)
+        self.sweep_pending = sweep(view, [RECORD_PREFIX], horizon_ms, self.cluster_version, self._is_garbage)
         return [OK, self.cluster_time_ms]
 
     def _keep(self, view: Overlay, txid: bytes, record: Record) -> Record:

@@ -16,12 +16,12 @@ class Since(NamedTuple):
 
     constant: str
     value: int | bytes
-    level: int = 0
+    cluster_version: int = 0
 
 
 FORMATS: Final = (
     # files of the data directory, and snapshots
-    Since("storage.identity.VERSION_WITHOUT_LEVEL", 1),
+    Since("storage.identity.FORMAT_WITHOUT_CLUSTER_VERSION", 1),
     Since("storage.identity.VERSION", 2, 1),
     Since("storage.wal.format.VERSION", 1),
     Since("storage.wal.format.HARD_STATE", 1),
@@ -41,7 +41,7 @@ FORMATS: Final = (
     Since("storage.store.ROW_VERSION", 1),
     Since("storage.store.APPLIED_KEY", b"\x00applied"),
     Since("storage.store.MEMBERSHIP_KEY", b"\x00membership"),
-    Since("storage.store.LEVEL_KEY", b"\x00level", 1),
+    Since("storage.store.CLUSTER_VERSION_KEY", b"\x00level", 1),
     Since("storage.store.WRITE_BARRIER_KEY", b"\x00halt", 1),
     Since("machines.rows.CONFIG_PREFIX", b"gc"),
     Since("machines.rows.HISTORY_KEY", b"gh"),

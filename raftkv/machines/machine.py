@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from raftkv.machines.codec import Codec
 from raftkv.machines.commands.base import Command
-from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result, raise_if_refused
 from raftkv.machines.rules import refuse
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS, SessionTable
+from raftkv.machines.versioned import Versioned
 from raftkv.protocol import errors
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.read_plan import ReadPlan
@@ -36,7 +36,7 @@ class Machine(Protocol):
     above: frozenset[type[Command]]
     """The commands that must not enter the log yet, because the group's cluster version doesn't have them."""
 
-    def set_level(self, level: int) -> None:
+    def set_cluster_version(self, cluster_version: int) -> None:
         """Set the group's cluster version. The runtime calls this after `load`, and at each entry that raises it."""
 
     def too_early(self, kind: type[Command]) -> Result:
@@ -67,7 +67,7 @@ class Machine(Protocol):
         """Whether the machine is being bulk loaded and serves no clients, so that only write throughput matters."""
 
 
-class SessionedMachine(Leveled):
+class SessionedMachine(Versioned):
     """The base of the machines whose clients have sessions: those of the shard groups and of the controllers.
 
     A valid command goes to its handler in `_system` if it has one, and otherwise to `_answer`.
@@ -135,7 +135,7 @@ class SessionedMachine(Leveled):
 
         `expected` is the base class of the commands that the request may carry. Any replica may call this at any time.
         """
-        raise_if_refused(refuse(command, self.shard_count, self.level))
+        raise_if_refused(refuse(command, self.shard_count, self.cluster_version))
         if expected not in type(command).__mro__:  # faster than isinstance, because of msgspec's metaclass
             raise errors.BadRequest("this command may not be sent in this request")
         return cast(C, command)

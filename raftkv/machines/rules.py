@@ -50,9 +50,9 @@ from raftkv.machines.rows import KIND_CHANGE_LIST
 from raftkv.machines.shard_map import ADDRESSES_MAX, GROUPS_MAX
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import is_txid
+from raftkv.protocol.cluster_versions import COLLECTIONS_VERSION, RANGES_VERSION
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.item_count import check_total_item_count
-from raftkv.protocol.levels import COLLECTIONS_LEVEL, RANGES_LEVEL
 from raftkv.protocol.limits import (
     GID_MAX,
     GRANT_PREFIX_BYTES_MAX,
@@ -90,21 +90,23 @@ C = TypeVar("C", bound=Command)
 Rule = Callable[[Any, int, int], Result | None]
 
 
-def refuse(command: Command, shards: int, level: int) -> Result | None:
+def refuse(command: Command, shards: int, cluster_version: int) -> Result | None:
     """Return the refusal of a decoded command that breaks a rule; None if it is valid.
 
     `shards` is the cluster's number of shards, 0 if it isn't known yet. `level` is the group's cluster version.
     """
     kind = type(command)
     if kind is Put:  # compiled code calls a rule faster by name than through the table
-        return _session(cast(Put, command), shards, level) or _key_in_shard(cast(Put, command), shards, level)
+        return _session(cast(Put, command), shards, cluster_version) or _key_in_shard(
+            cast(Put, command), shards, cluster_version
+        )
     if kind is Set:
-        return _set(cast(Set, command), shards, level)
+        return _set(cast(Set, command), shards, cluster_version)
     rules = _rules_by_kind.get(kind)
     if rules is None:
         rules = _rules_by_kind[kind] = [rule for base, rule in _RULES if issubclass(kind, base)]
     for rule in rules:
-        refusal = rule(command, shards, level)
+        refusal = rule(command, shards, cluster_version)
         if refusal is not None:
             return refusal
     return None
@@ -118,11 +120,11 @@ def _are_distinct(items: list[Any]) -> bool:
     return len(items) < 2 or len(set(items)) == len(items)
 
 
-def _invalid(command: Invalid, shards: int, level: int) -> Result | None:
+def _invalid(command: Invalid, shards: int, cluster_version: int) -> Result | None:
     return command.refusal
 
 
-def _session(command: SessionCommand, shards: int, level: int) -> Result | None:
+def _session(command: SessionCommand, shards: int, cluster_version: int) -> Result | None:
     return _require(command.first_unacked <= command.seq, "first_unacked exceeds the request's sequence number")
 
 
@@ -134,20 +136,24 @@ def is_valid_expiry(ttl_ms: int, expires_ms: int) -> bool:
     return (ttl_ms == 0) != (expires_ms == 0)
 
 
-def _key_in_shard(command: KeyWrite | Set, shards: int, level: int) -> Result | None:
+def _key_in_shard(command: KeyWrite | Set, shards: int, cluster_version: int) -> Result | None:
     is_valid = not shards or command.shard == shard_of(command.key, shards)
     return _require(is_valid, "the key does not belong to this shard")
 
 
-def _put_expiring(command: PutExpiring, shards: int, level: int) -> Result | None:
+def _put_expiring(command: PutExpiring, shards: int, cluster_version: int) -> Result | None:
     return _require(is_valid_expiry(command.ttl_ms, command.expires_ms), _BAD_EXPIRY)
 
 
-def _set(command: Set, shards: int, level: int) -> Result | None:
-    return bad_request(_BAD_EXPIRY) if command.ttl_ms and command.expires_ms else _key_in_shard(command, shards, level)
+def _set(command: Set, shards: int, cluster_version: int) -> Result | None:
+    return (
+        bad_request(_BAD_EXPIRY)
+        if command.ttl_ms and command.expires_ms
+        else _key_in_shard(command, shards, cluster_version)
+    )
 
 
-def _run(command: WriteRun, shards: int, level: int) -> Result | None:
+def _run(command: WriteRun, shards: int, cluster_version: int) -> Result | None:
     bytes_left = TXN_BYTES_MAX
     for step in command.steps:
         key: bytes = step.key
@@ -159,7 +165,7 @@ def _run(command: WriteRun, shards: int, level: int) -> Result | None:
     return _refuse_totals(0, bytes_left)
 
 
-def _clear(command: Clear, shards: int, level: int) -> Result | None:
+def _clear(command: Clear, shards: int, cluster_version: int) -> Result | None:
     is_valid = not command.spared or command.spared.startswith(command.prefix)
     return _require(is_valid, "the prefix to keep must start with the prefix to delete")
 
@@ -167,23 +173,23 @@ def _clear(command: Clear, shards: int, level: int) -> Result | None:
 # ---- transactions
 
 
-def _txid(command: TxnStep | RecordCommand, shards: int, level: int) -> Result | None:
+def _txid(command: TxnStep | RecordCommand, shards: int, cluster_version: int) -> Result | None:
     return _require(is_txid(command.txid), NOT_A_TXID)
 
 
-def _txids(command: End, shards: int, level: int) -> Result | None:
+def _txids(command: End, shards: int, cluster_version: int) -> Result | None:
     return _require(all(map(is_txid, command.txids)), NOT_A_TXID)
 
 
-def _distinct_shards(command: WithShards | Begin | Fence, shards: int, level: int) -> Result | None:
+def _distinct_shards(command: WithShards | Begin | Fence, shards: int, cluster_version: int) -> Result | None:
     return _require(_are_distinct(command.shards), "malformed transaction command: a shard is listed twice")
 
 
-def _parts(command: WithParts, shards: int, level: int) -> Result | None:
-    return refuse_parts(command.parts, shards, level)
+def _parts(command: WithParts, shards: int, cluster_version: int) -> Result | None:
+    return refuse_parts(command.parts, shards, cluster_version)
 
 
-def _voters(vote: TxnVote, shards: int, level: int) -> Result | None:
+def _voters(vote: TxnVote, shards: int, cluster_version: int) -> Result | None:
     voters = vote.voters
     distinct = set(voters)
     is_valid = len(distinct) == len(voters) and not (shards and any(voter >= shards for voter in voters))
@@ -191,7 +197,7 @@ def _voters(vote: TxnVote, shards: int, level: int) -> Result | None:
     return _require(is_valid, "malformed transaction command: the voters must list each of its shards once")
 
 
-def _lock(lock: TxnLock, shards: int, level: int) -> Result | None:
+def _lock(lock: TxnLock, shards: int, cluster_version: int) -> Result | None:
     if not is_txid(lock.age):
         return bad_request("malformed lock request: its age field is not a transaction ID")
     if not _are_distinct(lock.keys):
@@ -201,7 +207,7 @@ def _lock(lock: TxnLock, shards: int, level: int) -> Result | None:
     return _refuse_keys(lock.keys, lock.shard, shards)
 
 
-def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
+def refuse_parts(parts: list[Part], shards: int, cluster_version: int) -> Result | None:
     """Like `refuse`, for the contents of a transaction.
 
     At cluster version 0, a key that is both read and written counts twice towards TXN_KEYS_MAX.
@@ -220,8 +226,11 @@ def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
         for key, item in writes:
             if isinstance(item, list) and not _is_valid_item(item):
                 return bad_request("malformed transaction: a write is neither an expiring value nor operations")
-            if level < COLLECTIONS_LEVEL and has_operations(item):
-                return [BUSY, f"collections require cluster version {COLLECTIONS_LEVEL}; this group is at {level}"]
+            if cluster_version < COLLECTIONS_VERSION and has_operations(item):
+                return [
+                    BUSY,
+                    f"collections require cluster version {COLLECTIONS_VERSION}; this group is at {cluster_version}",
+                ]
             size_bytes = len(value_of(item) or b"")
             if size_bytes > VALUE_BYTES_MAX and not has_operations(item):
                 return [TOO_LARGE, "the value", VALUE_BYTES_MAX]
@@ -230,10 +239,12 @@ def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
         refusal = _refuse_keys(keys, part.shard, shards)
         if refusal is not None:
             return refusal
-        keys_left -= len(keys) if level else len(read) + len(written)
+        keys_left -= len(keys) if cluster_version else len(read) + len(written)
         for key in read:
             bytes_left -= len(key)
-    return _refuse_totals(keys_left, bytes_left) or (_refuse_ranges(ranges, bytes_left, level) if ranges else None)
+    return _refuse_totals(keys_left, bytes_left) or (
+        _refuse_ranges(ranges, bytes_left, cluster_version) if ranges else None
+    )
 
 
 def shards_of(command: Command) -> list[int]:
@@ -273,9 +284,12 @@ def _refuse_keys(keys: list[bytes], shard: int, shards: int) -> Result | None:
     return None
 
 
-def _refuse_ranges(ranges: list[ScannedRange], bytes_left: int, level: int) -> Result | None:
-    if level < RANGES_LEVEL:
-        return [BUSY, f"scans in transactions require cluster version {RANGES_LEVEL}; this group is at {level}"]
+def _refuse_ranges(ranges: list[ScannedRange], bytes_left: int, cluster_version: int) -> Result | None:
+    if cluster_version < RANGES_VERSION:
+        return [
+            BUSY,
+            f"scans in transactions require cluster version {RANGES_VERSION}; this group is at {cluster_version}",
+        ]
     if len(ranges) > TXN_RANGES_MAX:
         return [TOO_LARGE, "the number of the transaction's ranges", TXN_RANGES_MAX]
     bytes_left -= sum(len(each.prefix) + len(each.low) + len(each.high or b"") for each in ranges)
@@ -291,12 +305,12 @@ def _refuse_totals(keys_left: int, bytes_left: int) -> Result | None:
 # ---- migrations and losses
 
 
-def _rows(command: ImportChunk | ImportInstall, shards: int, level: int) -> Result | None:
+def _rows(command: ImportChunk | ImportInstall, shards: int, cluster_version: int) -> Result | None:
     is_valid = not any(suffix.startswith(KIND_CHANGE_LIST) for suffix, _ in command.rows)
     return _require(is_valid, "the rows of a change list must stay at the source")
 
 
-def _loss(command: ApplyConfigWithLoss | DeclareLost, shards: int, level: int) -> Result | None:
+def _loss(command: ApplyConfigWithLoss | DeclareLost, shards: int, cluster_version: int) -> Result | None:
     named = command.shards + [shard for shard, _ in command.kept]
     return _require(_are_distinct(named), "a lost or kept shard is listed twice")
 
@@ -310,35 +324,37 @@ def is_address(text: str) -> bool:
     return match is not None and 0 < int(match[1]) < 65_536
 
 
-def _join(join: Join, shards: int, level: int) -> Result | None:
+def _join(join: Join, shards: int, cluster_version: int) -> Result | None:
     refusal = _refuse_gids([gid for gid, _ in join.groups])
     for gid, addresses in join.groups:
         refusal = refusal or _refuse_addresses(gid, addresses)
     return refusal
 
 
-def _gids(command: LeaveCommand | DeclareLost, shards: int, level: int) -> Result | None:
+def _gids(command: LeaveCommand | DeclareLost, shards: int, cluster_version: int) -> Result | None:
     return _refuse_gids(command.gids)
 
 
-def _role(command: DeclareLost | BootstrapGroup | SetGroupAddresses, shards: int, level: int) -> Result | None:
+def _role(
+    command: DeclareLost | BootstrapGroup | SetGroupAddresses, shards: int, cluster_version: int
+) -> Result | None:
     return _require(command.role in (SHARDKV, COORDINATOR), "the role is neither shardkv nor coordinator")
 
 
-def _register(command: RegisterCoordinators, shards: int, level: int) -> Result | None:
+def _register(command: RegisterCoordinators, shards: int, cluster_version: int) -> Result | None:
     return _refuse_addresses(command.gid, command.addresses)
 
 
-def _bootstrap(command: BootstrapGroup, shards: int, level: int) -> Result | None:
+def _bootstrap(command: BootstrapGroup, shards: int, cluster_version: int) -> Result | None:
     return _refuse_replicas(command.gid, [replica for replica, _ in command.stores])
 
 
-def _group_addresses(command: SetGroupAddresses, shards: int, level: int) -> Result | None:
+def _group_addresses(command: SetGroupAddresses, shards: int, cluster_version: int) -> Result | None:
     refusal = _refuse_replicas(command.gid, [replica for replica, _ in command.members])
     return refusal or _refuse_addresses(command.gid, [address for _, address in command.members])
 
 
-def _node_change(command: UpdateNodeTable | UpdatePermits, shards: int, level: int) -> Result | None:
+def _node_change(command: UpdateNodeTable | UpdatePermits, shards: int, cluster_version: int) -> Result | None:
     try:
         unpack(Change if isinstance(command, UpdateNodeTable) else PermitChange, command.change)
     except Malformed as error:
@@ -375,25 +391,25 @@ def _refuse_replicas(gid: int, replicas: list[int]) -> Result | None:
 # ---- users
 
 
-def _user_name(command: UserCommand, shards: int, level: int) -> Result | None:
+def _user_name(command: UserCommand, shards: int, cluster_version: int) -> Result | None:
     problem = name_problem(command.name)
     return None if problem is None else bad_request(problem)
 
 
-def _user_rows(command: UpdateUsers, shards: int, level: int) -> Result | None:
+def _user_rows(command: UpdateUsers, shards: int, cluster_version: int) -> Result | None:
     return _require(all(name_problem(row.name) is None for row in command.rows), "malformed user table: invalid name")
 
 
-def _secret(command: SetSecret, shards: int, level: int) -> Result | None:
+def _secret(command: SetSecret, shards: int, cluster_version: int) -> Result | None:
     return _require(_is_credential(command.credential or CERTIFICATE), "the credential is not a SHA-256 hash")
 
 
-def _grant(command: GrantCommand, shards: int, level: int) -> Result | None:
+def _grant(command: GrantCommand, shards: int, cluster_version: int) -> Result | None:
     problem = _grant_problem(command.prefix, command.permissions)
     return None if problem is None else bad_request(problem)
 
 
-def _user(user: AddUser, shards: int, level: int) -> Result | None:
+def _user(user: AddUser, shards: int, cluster_version: int) -> Result | None:
     if not all(map(_is_credential, user.credentials)):
         return bad_request("malformed user: invalid credential")
     for prefix, bits in user.grants:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.rows import OUTCOME_CURSOR_KEY, pack_u64, prefix_end
-from raftkv.protocol.levels import VOTES_LEVEL
+from raftkv.protocol.cluster_versions import VOTES_VERSION
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay
@@ -19,11 +19,15 @@ SWEEP_ROWS_MAX: Final = 1_000
 
 
 def sweep(
-    view: Overlay, prefixes: Sequence[bytes], horizon_ms: int, level: int, is_garbage: Callable[[bytes, bytes], bool]
+    view: Overlay,
+    prefixes: Sequence[bytes],
+    horizon_ms: int,
+    cluster_version: int,
+    is_garbage: Callable[[bytes, bytes], bool],
 ) -> bool:
     """Delete the rows for which `is_garbage(txid, row)` holds, continuing where the last sweep stopped.
 
-    Return whether this sweep stopped at its limit. `prefixes` must be ascending. From VOTES_LEVEL on, rows with txids
+    Return whether this sweep stopped at its limit. `prefixes` must be ascending. From VOTES_VERSION on, rows with txids
     from `horizon_ms` on aren't examined.
     """
     cursor = view.get(OUTCOME_CURSOR_KEY) or b""
@@ -32,7 +36,7 @@ def sweep(
     left = SWEEP_ROWS_MAX
     for prefix in prefixes:
         start = max(prefix, cursor)
-        end = prefix + pack_u64(max(0, horizon_ms)) if level >= VOTES_LEVEL else prefix_end(prefix)
+        end = prefix + pack_u64(max(0, horizon_ms)) if cluster_version >= VOTES_VERSION else prefix_end(prefix)
         if end <= start or stopped_at is not None:
             continue
         for key, row in view.scan(start, end):

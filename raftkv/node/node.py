@@ -32,9 +32,9 @@ from raftkv.node.front import Front, listen_reason
 from raftkv.node.options import NodeOptions
 from raftkv.node.redis_port import RedisPort
 from raftkv.node.redis_proxy import RedisProxy
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.node_records import (

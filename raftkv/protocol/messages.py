@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.protocol.cluster_versions import GROUND, PRESENT
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
 from raftkv.protocol.frames import KIND, decode_body, encode_frame
-from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
     GID_MAX,
     ID_BYTES,
@@ -57,7 +57,7 @@ ADDRESS_CHARACTERS_MAX = 300
 """A host's name has 253 characters at most."""
 
 HELLO_ITEMS = 19
-HELLO_ITEMS_OF_LEVEL_0 = 11
+HELLO_ITEMS_OF_CLUSTER_VERSION_0 = 11
 
 
 class Verb(IntEnum):
@@ -118,7 +118,7 @@ class Hello:
     purpose: str = "client"
     formed: bool = False
     peers: list[int] | tuple[int, ...] = ()
-    level: int = 0
+    cluster_version: int = 0
     highest: int = PRESENT.highest
     release: str = PRESENT.name
     number: int = -1
@@ -172,7 +172,7 @@ def _hello_array(kind: int, hello: Hello) -> list[object]:
     return [
         kind, hello.version, hello.cluster_id, hello.role, hello.gid, hello.replica, hello.store_id,
         hello.purpose, hello.formed, [], list(hello.peers),
-        hello.level, hello.highest, hello.release, hello.number, hello.address, hello.boot,
+        hello.cluster_version, hello.highest, hello.release, hello.number, hello.address, hello.boot,
         b"" if hello.membership is None else hello.membership.encode(), hello.meant,
         *([True] if hello.breaks_leases else []),
     ]  # fmt: skip
@@ -191,7 +191,7 @@ def decode_hello(array: list[Any]) -> Hello:
         raise Malformed(f"handshake: malformed protocol version field {show_value(version)}")
     if version != PROTOCOL_VERSION:
         raise BadVersion(PROTOCOL_VERSION, version)
-    if len(array) < HELLO_ITEMS and len(array) != HELLO_ITEMS_OF_LEVEL_0:
+    if len(array) < HELLO_ITEMS and len(array) != HELLO_ITEMS_OF_CLUSTER_VERSION_0:
         raise Malformed(f"handshake with {len(array)} items instead of {HELLO_ITEMS}")
     cluster_id, role, gid, replica, store_id, purpose, formed, _, peers = array[2:11]
     _require(_is_id(cluster_id), "handshake: bad cluster id", cluster_id)
@@ -203,12 +203,14 @@ def decode_hello(array: list[Any]) -> Hello:
     _require(type(formed) is bool, "handshake: bad flag", formed)
     _require(type(peers) is list and len(peers) <= MEMBERS_MAX, "handshake: bad peers", peers)
     _require(all(_in_range(peer, 0, REPLICA_MAX) for peer in peers), "handshake: bad peers", peers)
-    of_level_0 = 0, 0, GROUND.release, -1, "", b"", b"", b""
-    level, highest, release, number, address, boot, encoded, meant = (
-        array[HELLO_ITEMS_OF_LEVEL_0:HELLO_ITEMS] if len(array) >= HELLO_ITEMS else of_level_0
+    of_cluster_version_0 = 0, 0, GROUND.release, -1, "", b"", b"", b""
+    cluster_version, highest, release, number, address, boot, encoded, meant = (
+        array[HELLO_ITEMS_OF_CLUSTER_VERSION_0:HELLO_ITEMS] if len(array) >= HELLO_ITEMS else of_cluster_version_0
     )
     _require(
-        _in_range(highest, 0, NUMBER_MAX) and _in_range(level, 0, highest), "handshake: bad cluster version", level
+        _in_range(highest, 0, NUMBER_MAX) and _in_range(cluster_version, 0, highest),
+        "handshake: bad cluster version",
+        cluster_version,
     )
     _require(_is_release(release), "handshake: bad release", release)
     _require(_in_range(number, -1, STORE_NUMBER_MAX), "handshake: bad member id", number)
@@ -219,7 +221,7 @@ def decode_hello(array: list[Any]) -> Hello:
     breaks_leases = len(array) > HELLO_ITEMS and array[HELLO_ITEMS] is True
     return Hello(
         version, cluster_id, role, gid, replica, store_id, purpose, formed,
-        peers, level, highest, release, number, address, boot, membership, meant, breaks_leases,
+        peers, cluster_version, highest, release, number, address, boot, membership, meant, breaks_leases,
     )  # fmt: skip
 
 

@@ -20,8 +20,8 @@ from raftkv.protocol.limits import (
     SNAPSHOT_ID_BYTES_MAX,
     STORE_NUMBER_MAX,
 )
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.raft.messages import (
     AppendEntries,
@@ -182,9 +182,9 @@ def _entry(encoded: Any) -> Entry:
         raise Malformed(f"a log entry must be bytes, not {show_value(encoded)}")
     try:
         entry = Entry.decode(encoded)
-        if entry.kind == EntryKind.LEVEL:
+        if entry.kind == EntryKind.CLUSTER_VERSION:
             check_item_count(entry.data)
-            Level.decode(entry.data)
+            ClusterVersion.decode(entry.data)
         elif entry.kind == EntryKind.WRITE_BARRIER:
             check_item_count(entry.data)
             WriteBarrier.decode(entry.data)

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import Entry
-from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.raft.messages import InstallSnapshot, Message
 
@@ -107,14 +107,14 @@ class MembershipChanged:
 
 
 @dataclass(slots=True)
-class LevelAppended:
+class ClusterVersionAppended:
     """An entry that raises the group's cluster version was appended to the log.
 
     This action precedes the entry's Persist. The runtime first marks its data directory, so that releases without this
     version refuse to open it. If the runtime itself doesn't support the version, the process exits.
     """
 
-    level: Level
+    cluster_version: ClusterVersion
 
 
 @dataclass(slots=True)
@@ -215,7 +215,7 @@ Action = (
     | ReadFailed
     | RoleChanged
     | MembershipChanged
-    | LevelAppended
+    | ClusterVersionAppended
     | SnapshotWanted
     | SnapshotChunkWanted
     | SnapshotChunkReceived

@@ -30,8 +30,8 @@ class EntryKind(IntEnum):
     """An encoded `Membership`, which takes effect as soon as the entry is appended (Raft §6)."""
     TICK = 3
     """No data. Its timestamp advances group time while no commands arrive, for example so that locks expire."""
-    LEVEL = 4
-    """An encoded cluster version (`Level`). Later entries may use its commands, limits and formats."""
+    CLUSTER_VERSION = 4
+    """An encoded cluster version (`ClusterVersion`). Later entries may use its commands, limits and formats."""
     WRITE_BARRIER = 5
     """An encoded write barrier (`WriteBarrier`). While one is set, no entry changes the state machine."""
 

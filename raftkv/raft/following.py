@@ -7,12 +7,12 @@ they are on disk. A new quorum round is echoed immediately, because confirming l
 
 from __future__ import annotations
 
-from raftkv.raft.actions import LevelAppended, Send
+from raftkv.raft.actions import ClusterVersionAppended, Send
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import Entry
 from raftkv.raft.errors import SafetyViolation
-from raftkv.raft.level import Level
 from raftkv.raft.messages import AppendEntries, AppendReply
-from raftkv.raft.replication import LEVEL, MEMBERSHIP
+from raftkv.raft.replication import CLUSTER_VERSION, MEMBERSHIP
 from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, Node
 
 
@@ -139,8 +139,8 @@ class Following:
         for entry in entries:
             if entry.kind == MEMBERSHIP:
                 node.changes.appended(entry)
-            elif entry.kind == LEVEL:
-                node.out.append(LevelAppended(Level.decode(entry.data)))
+            elif entry.kind == CLUSTER_VERSION:
+                node.out.append(ClusterVersionAppended(ClusterVersion.decode(entry.data)))
 
     def _reject(self, message: AppendEntries) -> None:
         """Reject entries that fail the consistency check, with a hint of where the logs may still match.

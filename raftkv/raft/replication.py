@@ -7,17 +7,17 @@ commits only entries of its own term by counting replicas, and never overwrites 
 
 from __future__ import annotations
 
-from raftkv.raft.actions import LevelAppended, PeerRegressed, Send
+from raftkv.raft.actions import ClusterVersionAppended, PeerRegressed, Send
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.errors import Busy, NotLeader, Transferring
-from raftkv.raft.level import Level
 from raftkv.raft.messages import AppendEntries, AppendReply
 from raftkv.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from raftkv.raft.state import LEADER, NEVER_MS, Node
 
 MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 NOOP = int(EntryKind.NOOP)
-LEVEL = int(EntryKind.LEVEL)
+CLUSTER_VERSION = int(EntryKind.CLUSTER_VERSION)
 
 
 class Replication:
@@ -104,8 +104,8 @@ class Replication:
         self.dirty = True
         if kind == MEMBERSHIP:
             node.changes.appended(entry)
-        elif kind == LEVEL:
-            node.out.append(LevelAppended(Level.decode(data)))
+        elif kind == CLUSTER_VERSION:
+            node.out.append(ClusterVersionAppended(ClusterVersion.decode(data)))
         return entry
 
     def timestamp_now(self) -> int:

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 from raftkv.backup.errors import BackupError
 from raftkv.daemons.replica.applying import STALL_RETRY_S, Applier
-from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, UnknownRowFormat
+from raftkv.machines.versioned import UnknownCommand
 from raftkv.protocol.messages import ROLES
 from raftkv.raft.entry import Entry
 from raftkv.salvage import logs, tables

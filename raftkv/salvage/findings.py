@@ -57,7 +57,7 @@ class Findings:
         made_ms = max(survivor.candidate.source.modified_ms for survivor in (latest, *self._included))
         self.manifest = Manifest(
             cluster_id=selection.cluster_id.hex(),
-            level=max(survivor.level for survivor in self.survivors),
+            cluster_version=max(survivor.cluster_version for survivor in self.survivors),
             write_barrier=0,
             cluster_time_ms=_latest_ms(latest),
             made_ms=made_ms,

@@ -14,14 +14,16 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.salvage.holes import Holes
 from raftkv.storage.engine import Overlay, Range, StorageEngine
-from raftkv.storage.store import LEVEL_KEY
+from raftkv.storage.store import CLUSTER_VERSION_KEY
 
 METADATA: Range = (b"", rows.META_END)
 USERS: Range = (rows.USER_PREFIX, prefix_end(rows.AUTH_KEY))
 _CONFIGS: Range = (rows.CONFIG_PREFIX, prefix_end(rows.CONFIG_PREFIX))
 
 
-def reconstruct(view: Overlay, holes: Holes, others: Sequence[StorageEngine], level: bytes, time_ms: int) -> bool:
+def reconstruct(
+    view: Overlay, holes: Holes, others: Sequence[StorageEngine], cluster_version: bytes, time_ms: int
+) -> bool:
     """Complete the metadata in `view`, with the configurations of `others`. Return False if some are still lost."""
     for other in others:
         view.changes.update(other.scan(*_CONFIGS))
@@ -40,7 +42,7 @@ def reconstruct(view: Overlay, holes: Holes, others: Sequence[StorageEngine], le
     view.put(rows.CONFIG_NUM_KEY, rows.pack_u64(own))
     view.put(rows.HISTORY_KEY, view.get(rows.HISTORY_KEY) or rows.pack_history(owners))
     view.put(rows.TIME_KEY, max(view.get(rows.TIME_KEY) or b"", rows.pack_u64(time_ms)))
-    view.put(LEVEL_KEY, level)
+    view.put(CLUSTER_VERSION_KEY, cluster_version)
     if holes.within(*USERS):  # an older row may hold a revoked credential
         view.delete_range(*USERS)
     for number in range(len(owners)):

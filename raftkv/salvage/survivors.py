@@ -37,7 +37,7 @@ from raftkv.salvage.uncertainty import UncertainMachine
 from raftkv.storage.disk import join
 from raftkv.storage.engine import Overlay, StorageEngine, write_through_stalls
 from raftkv.storage.identity import STORE_ID_BYTES, Identity, check_identity
-from raftkv.storage.store import Store, read_applied, read_level, read_membership
+from raftkv.storage.store import Store, read_applied, read_cluster_version, read_membership
 
 ROLES = ("controller", "shardkv", "coordinator")
 
@@ -85,11 +85,11 @@ class Survivor:
         path, identity = self.candidate.source.path, self.candidate.identity
         self.role, self.gid = identity.role, identity.gid
         self.applied = read_applied(path, self.engine)
-        self.level = read_level(path, self.engine).number
+        self.cluster_version = read_cluster_version(path, self.engine).number
         self.config_num = _number(self.engine, CONFIG_NUM_KEY)
         self.cluster_time_ms = _number(self.engine, CLUSTER_TIME_KEY)
         self.machine.load(self.engine)
-        self.machine.set_level(self.level)
+        self.machine.set_cluster_version(self.cluster_version)
 
     @property
     def is_whole(self) -> bool:
@@ -155,14 +155,14 @@ class Selection:
         """Use a directory without an identity, if its rows are those of a shard group that has no other survivor."""
         identity = Identity("shardkv", 0, 0, (), self.cluster_id, bytes(STORE_ID_BYTES))
         async with self._copy(source, identity).opened() as store:
-            check_identity(source.path, replace(identity, level=store.level), identity)
+            check_identity(source.path, replace(identity, cluster_version=store.cluster_version), identity)
             gid = metadata.gid_of(store.engine)
             if not gid or not all(
                 (each.role, each.gid) != ("shardkv", gid) and metadata.have_same_configs(store.engine, each.engine)
                 for each in self.survivors
             ):
                 return
-            identity = replace(identity, gid=gid, level=store.level)
+            identity = replace(identity, gid=gid, cluster_version=store.cluster_version)
         reason = self.problems[source.path].removeprefix("skipped: ")
         candidate = await self._inspect(source, identity, self._copy(source, identity))
         if survivor := await self._best([candidate]):
@@ -264,14 +264,16 @@ class Selection:
             raise Unusable("; ".join(copy.damage))
         if copy.holes.within(*metadata.METADATA):
             view, others = Overlay(engine), [each.engine for each in self.survivors]
-            store.level, store.write_barrier = identity.level, WriteBarrier()
-            if not metadata.reconstruct(view, copy.holes, others, store.level.encode(), store.applied.timestamp_ms):
+            store.cluster_version, store.write_barrier = identity.cluster_version, WriteBarrier()
+            if not metadata.reconstruct(
+                view, copy.holes, others, store.cluster_version.encode(), store.applied.timestamp_ms
+            ):
                 raise Unusable("; ".join([*copy.damage, "its shard map is lost, so add a controller's directory"]))
             engine.write(view.changes, view.range_deletes)
             if copy.holes.within(*metadata.USERS):
                 copy.damage.append("its copy of the user table is left out")
         machine = UncertainMachine(identity.gid, engine, copy.holes, self._workspace.allows_older)
-        machine.set_level(store.level.number)
+        machine.set_cluster_version(store.cluster_version.number)
         applied = store.applied.index
         machine.lose_votes(_commands([entry for entry in copy.last_entries() if entry.index <= applied]))
         is_replayed = await copy.replay(store, machine)

@@ -30,7 +30,7 @@ from raftkv.machines.shardkv.shards import Shard
 from raftkv.machines.shardkv.transactions.locks import Prepared, outcome_key, unpack_outcome
 from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.txids import make_txid, txid_ms
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.salvage.holes import Holes
 from raftkv.storage.engine import StorageEngine

@@ -157,7 +157,7 @@ class UncertainMachine(KvMachine):
         return super().apply(view, entry, commands)
 
     def _is_valid(self, command: Command) -> bool:
-        return refuse(command, self.shard_count, self.level) is None
+        return refuse(command, self.shard_count, self.cluster_version) is None
 
     def _run(self, view: Overlay, command: Command) -> Result:
         if not self._is_valid(command):

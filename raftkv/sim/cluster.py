@@ -20,8 +20,8 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.shardkv.shards import Shard
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import GroupExists, RaftKVError
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.sim.auth.credentials import SeededKey
@@ -269,7 +269,7 @@ class Cluster:
                     options = dataclasses.replace(options, auth="on")
                 host = address.partition(":")[0]
                 process = DaemonProcess(self.world, host, options, self.failed, self._exited)
-                process.release = PRESENT._replace(first=PRESENT.first[: plan.level + 1])
+                process.release = PRESENT._replace(first=PRESENT.first[: plan.cluster_version + 1])
                 process.after_turn = self._after_turn
                 process.media.on_event = probes.hit
                 group.processes.append(process)
@@ -476,8 +476,10 @@ class Cluster:
             return
         group = self._group_of[process]
         self._invariants[group].check(process)
-        if replica.store.level.number < replica.store.release.lowest and daemon.role and daemon.role.leader:
-            self.violate(f"RoleWaitsForFloor: {process.host} leads at cluster version {replica.store.level.number}")
+        if replica.store.cluster_version.number < replica.store.release.lowest and daemon.role and daemon.role.leader:
+            self.violate(
+                f"RoleWaitsForFloor: {process.host} leads at cluster version {replica.store.cluster_version.number}"
+            )
         if (applied := replica.applied_index) > group.applied_index:
             group.applied_index = applied
             if group.gid:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Put
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 
 
 class PutCounted(Put, tag=31):

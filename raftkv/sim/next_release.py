@@ -12,7 +12,7 @@ from raftkv.machines.commands.keys import Put
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import DATA_PREFIX, Incarnation, UnknownRowFormat, pack_u64, shard_prefix, unpack_u64
 from raftkv.machines.shardkv.machine import KvMachine
-from raftkv.protocol.levels import PRESENT, Release
+from raftkv.protocol.cluster_versions import PRESENT, Release
 from raftkv.sim.commands import PutCounted
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class NextKvMachine(KvMachine):
     def __init__(self, gid: int) -> None:
         super().__init__(gid)
         self.codec = _COMMANDS
-        self.set_level(0)
+        self.set_cluster_version(0)
         self.writes.handlers[PutCounted] = self._put_counted
 
     def _put_counted(self, view: Overlay, shard: Shard, command: PutCounted) -> Result:

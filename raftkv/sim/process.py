@@ -25,7 +25,7 @@ from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
 from raftkv.machines.shardkv.keys.receipts import Receipts
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.shardkv.shards import Shard
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime import long_work
 from raftkv.raft.entry import Entry

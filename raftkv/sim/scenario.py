@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.durations import parse_duration
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT, WATCH_HISTORY_BYTES_MIN
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class ClusterPlan:
     coordinator_groups: int = 1
     clock_step_ms: float = 1.0
     next_release: float = 0.0
-    level: int = PRESENT.highest
+    cluster_version: int = PRESENT.highest
     next_floor: bool = False
     probes_lag: bool = False
     move_kib_per_s: Range = (65536, 65536)

@@ -11,7 +11,7 @@ The hierarchy:
     │   ├── PeersChanged        different set of peers
     │   └── OtherCluster        different cluster ID
     ├── FormatTooNew          written by a later release
-    ├── LevelTooHigh          this release doesn't support the group's cluster version
+    ├── ClusterVersionTooHigh          this release doesn't support the group's cluster version
     ├── WrittenLater          a log record has a valid checksum, but only a later release can read it
     ├── Corruption            a file has lost durable bytes at a known offset
     ├── Damaged               a check has found a damaged file in the engine or in a copy of it
@@ -33,7 +33,7 @@ import errno
 import os
 import re
 
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 
 
 class StorageError(Exception):
@@ -101,13 +101,13 @@ class FormatTooNew(StorageError):
         )
 
 
-class LevelTooHigh(StorageError):
-    def __init__(self, path: str, level: Level, release: str) -> None:
+class ClusterVersionTooHigh(StorageError):
+    def __init__(self, path: str, cluster_version: ClusterVersion, release: str) -> None:
         self.path = path
-        self.level = level
+        self.cluster_version = cluster_version
         super().__init__(
-            f"data directory {path} is at cluster version {level.number}, which this release, {release}, doesn't "
-            f"support: run release {level.release} or a later one"
+            f"data directory {path} is at cluster version {cluster_version.number}, which this release, {release}, doesn't "
+            f"support: run release {cluster_version.release} or a later one"
         )
 
 

@@ -16,14 +16,21 @@ from typing import Any
 
 import msgpack
 
-from raftkv.protocol.levels import GROUND, PRESENT, Release
-from raftkv.raft.level import Level
+from raftkv.protocol.cluster_versions import GROUND, PRESENT, Release
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.disk import Disk
-from raftkv.storage.errors import Corruption, FormatTooNew, LevelTooHigh, OtherCluster, OtherReplica, PeersChanged
+from raftkv.storage.errors import (
+    ClusterVersionTooHigh,
+    Corruption,
+    FormatTooNew,
+    OtherCluster,
+    OtherReplica,
+    PeersChanged,
+)
 
 VERSION = 2
-VERSION_WITHOUT_LEVEL = 1
+FORMAT_WITHOUT_CLUSTER_VERSION = 1
 STORE_ID_BYTES = 16
 NODE_FILE = "node"
 """The identity of a node. It is beside the directories of the node's replicas."""
@@ -44,7 +51,7 @@ class Identity:
     peers: tuple[int, ...]
     cluster_id: bytes = b""
     store_id: bytes = b""
-    level: Level = GROUND
+    cluster_version: ClusterVersion = GROUND
     given: int = NOBODY
     requires_key: bool = False
 
@@ -55,10 +62,10 @@ class Identity:
 
     def encode(self) -> bytes:
         """The bytes of the file: crc32 u32 of the rest, then a msgpack array that begins with the version."""
-        version = VERSION if self.level.number else VERSION_WITHOUT_LEVEL
+        version = VERSION if self.cluster_version.number else FORMAT_WITHOUT_CLUSTER_VERSION
         fields = [version, self.role, self.gid, self.replica, sorted(self.peers), self.cluster_id, self.store_id]
-        if self.level.number:
-            fields += [self.level.number, self.level.release, self.given]
+        if self.cluster_version.number:
+            fields += [self.cluster_version.number, self.cluster_version.release, self.given]
         if self.requires_key:
             fields.append(True)
         body: bytes = msgpack.packb(fields)
@@ -77,10 +84,10 @@ class Identity:
         if fields[0] > VERSION:
             raise FormatTooNew(path, int(fields[0]), VERSION)
         role, gid, replica, peers, cluster_id, store_id = fields[1:7]
-        level, given, rest = GROUND, NOBODY, fields[7:]
-        if fields[0] != VERSION_WITHOUT_LEVEL:
-            level, given, rest = Level(*fields[7:9]), fields[9], fields[10:]
-        return cls(role, gid, replica, tuple(peers), cluster_id, store_id, level, given, rest[:1] == [True])
+        cluster_version, given, rest = GROUND, NOBODY, fields[7:]
+        if fields[0] != FORMAT_WITHOUT_CLUSTER_VERSION:
+            cluster_version, given, rest = ClusterVersion(*fields[7:9]), fields[9], fields[10:]
+        return cls(role, gid, replica, tuple(peers), cluster_id, store_id, cluster_version, given, rest[:1] == [True])
 
 
 def check_identity(directory: str, found: Identity, expected: Identity, release: Release = PRESENT) -> None:
@@ -89,17 +96,17 @@ def check_identity(directory: str, found: Identity, expected: Identity, release:
     From level 1 on the log says who the peers are. Below, all replicas must have been started with the same ones.
     An empty cluster id isn't known yet, and fits any. The store ids aren't compared, because only the directory has
     one.
-    Raises LevelTooHigh, OtherReplica, PeersChanged, OtherCluster.
+    Raises ClusterVersionTooHigh, OtherReplica, PeersChanged, OtherCluster.
     """
-    if found.level.number > release.highest:
-        raise LevelTooHigh(directory, found.level, release.name)
+    if found.cluster_version.number > release.highest:
+        raise ClusterVersionTooHigh(directory, found.cluster_version, release.name)
     if found.role != expected.role:
         raise OtherReplica(directory, "a", found.role, f"a {expected.role}")
     if found.gid != expected.gid:
         raise OtherReplica(directory, "group", found.gid, expected.gid)
     if found.replica != expected.replica:
         raise OtherReplica(directory, "replica", found.replica, expected.replica)
-    if not found.level.number and tuple(sorted(found.peers)) != tuple(sorted(expected.peers)):
+    if not found.cluster_version.number and tuple(sorted(found.peers)) != tuple(sorted(expected.peers)):
         raise PeersChanged(directory, _listed(found.peers), _listed(expected.peers))
     if found.cluster_id and expected.cluster_id and found.cluster_id != expected.cluster_id:
         raise OtherCluster(directory, found.cluster_id, expected.cluster_id)

@@ -27,10 +27,10 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from raftkv.protocol.levels import GROUND, MEMBERS_LEVEL, PRESENT, Release
+from raftkv.protocol.cluster_versions import GROUND, MEMBERS_VERSION, PRESENT, Release
 from raftkv.raft.actions import HardState
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import Entry
-from raftkv.raft.level import Level
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership
 from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.storage.boot import Applied, reconcile
@@ -40,13 +40,13 @@ from raftkv.storage.engine import TABLE_SUFFIX, Changes, EngineFactory, StorageE
 from raftkv.storage.errors import (
     UNREADABLE,
     CheckFailed,
+    ClusterVersionTooHigh,
     Corruption,
     DirectoryDamaged,
     DiskFailed,
     EngineFailed,
     EngineUnreadable,
     FormatTooNew,
-    LevelTooHigh,
     NotADataDirectory,
     SnapshotDamaged,
     StorageError,
@@ -61,7 +61,7 @@ from raftkv.storage.wal.recovery import Replay, recover
 
 APPLIED_KEY = b"\x00applied"
 WRITE_BARRIER_KEY = b"\x00halt"
-LEVEL_KEY = b"\x00level"
+CLUSTER_VERSION_KEY = b"\x00level"
 MEMBERSHIP_KEY = b"\x00membership"
 ROW_VERSION = 1
 _APPLIED_ROW = struct.Struct(">BQQQ")
@@ -106,7 +106,7 @@ class Store:
         self.membership: Membership | None = log.membership
         """The membership at the log's start; None if this replica doesn't know that the group was ever formed."""
         self.entries: list[Entry] = log.entries
-        self.level = read_level(directory, engine)
+        self.cluster_version = read_cluster_version(directory, engine)
         """The group's level (which commands and formats it may use) in the state that the engine contains."""
         self.write_barrier = read_write_barrier(directory, engine)
         """The group's last halt, and whether it lasts, in the state that the engine contains."""
@@ -139,7 +139,7 @@ class Store:
         RocksDB deletes the tables that a truncated MANIFEST has lost when it is opened for writing. `open_read_only`
         detects the loss before that, so that the tables remain for a salvage.
 
-        Raises DirectoryInUse, NotADataDirectory, OtherReplica, PeersChanged, OtherCluster, LevelTooHigh,
+        Raises DirectoryInUse, NotADataDirectory, OtherReplica, PeersChanged, OtherCluster, ClusterVersionTooHigh,
         DirectoryDamaged, Corruption, FormatTooNew, WrittenLater, StateLost, EngineUnreadable, DiskFailed.
         """
         try:
@@ -246,26 +246,26 @@ class Store:
         check_identity(self._directory, self.identity, wanted, self.release)
         self._set_identity(wanted)
 
-    def expect_level(self, level: Level) -> None:
+    def expect_cluster_version(self, cluster_version: ClusterVersion) -> None:
         """Note durably in the directory that it may hold data of `level`: releases that don't know that will refuse it.
 
-        Call this before anything of that level is written. Raises LevelTooHigh if this release doesn't know the level
+        Call this before anything of that level is written. Raises ClusterVersionTooHigh if this release doesn't know the level
         itself, and DiskFailed.
         """
-        if level.number > self.release.highest:
-            raise LevelTooHigh(self._directory, level, self.release.name)
-        if level.number > self.identity.level.number:
-            self._set_identity(replace(self.identity, level=level))
+        if cluster_version.number > self.release.highest:
+            raise ClusterVersionTooHigh(self._directory, cluster_version, self.release.name)
+        if cluster_version.number > self.identity.cluster_version.number:
+            self._set_identity(replace(self.identity, cluster_version=cluster_version))
 
-    def admitted(self, number: int, level: Level) -> None:
+    def admitted(self, number: int, cluster_version: ClusterVersion) -> None:
         """Note durably which number the group, which is at `level`, has given to this directory. Raises as above.
 
-        A member that replays its log after a crash may name too low a level. But only groups from MEMBERS_LEVEL on give
+        A member that replays its log after a crash may name too low a level. But only groups from MEMBERS_VERSION on give
         numbers, and the identity has a place for one from there on.
         """
-        if number >= FIRST_GIVEN and level.number < MEMBERS_LEVEL:
-            level = self.release.level(MEMBERS_LEVEL)
-        self.expect_level(level)
+        if number >= FIRST_GIVEN and cluster_version.number < MEMBERS_VERSION:
+            cluster_version = self.release.cluster_version(MEMBERS_VERSION)
+        self.expect_cluster_version(cluster_version)
         self._set_identity(replace(self.identity, given=NOBODY if number == self.identity.replica else number))
 
     def require_key(self, is_required: bool) -> None:
@@ -290,7 +290,7 @@ class Store:
         term: int,
         timestamp_ms: int,
         membership: Membership | None = None,
-        level: Level | None = None,
+        cluster_version: ClusterVersion | None = None,
         write_barrier: WriteBarrier | None = None,
     ) -> None:
         """Add to `changes` the rows by which the engine will know that it contains the state after entry `index`.
@@ -300,8 +300,8 @@ class Store:
         changes[APPLIED_KEY] = _APPLIED_ROW.pack(ROW_VERSION, index, term, timestamp_ms)
         if membership is not None:
             changes[MEMBERSHIP_KEY] = membership.encode()
-        if level is not None:
-            changes[LEVEL_KEY] = level.encode()
+        if cluster_version is not None:
+            changes[CLUSTER_VERSION_KEY] = cluster_version.encode()
         if write_barrier is not None:
             changes[WRITE_BARRIER_KEY] = write_barrier.encode()
 
@@ -471,7 +471,7 @@ class Store:
         comes between that and the reset of the log, start-up resets the log by the rule in `boot`.
 
         Raises SnapshotDamaged if the snapshot can't be used; then nothing has changed. After any other error the
-        process must end: after DiskFailed it isn't known which state the disk holds, and LevelTooHigh says that this
+        process must end: after DiskFailed it isn't known which state the disk holds, and ClusterVersionTooHigh says that this
         release doesn't know the snapshot's level.
         """
         async with self._receiving:
@@ -498,8 +498,8 @@ class Store:
         self._receiver = None
         engine = self._open_received(directory, manifest)
         try:
-            level = read_level(directory, engine)
-            self.expect_level(level)
+            cluster_version = read_cluster_version(directory, engine)
+            self.expect_cluster_version(cluster_version)
         except BaseException:
             engine.close()
             raise
@@ -511,7 +511,7 @@ class Store:
         old_engine, old_number = self.engine, self._engine_number
         self.engine, self._engine_number, self._flushed = engine, number, manifest.applied
         engine.waits = self.waits
-        self.level, self.write_barrier = level, read_write_barrier(directory, engine)
+        self.cluster_version, self.write_barrier = cluster_version, read_write_barrier(directory, engine)
         durable = asyncio.get_running_loop().create_future()
 
         def done() -> None:
@@ -570,10 +570,10 @@ def read_membership(path: str, engine: StorageEngine) -> Membership | None:
     return _decode_membership(path, engine.get(MEMBERSHIP_KEY))
 
 
-def read_level(path: str, engine: StorageEngine) -> Level:
-    row = engine.get(LEVEL_KEY)
+def read_cluster_version(path: str, engine: StorageEngine) -> ClusterVersion:
+    row = engine.get(CLUSTER_VERSION_KEY)
     try:
-        return Level.decode(row) if row is not None else GROUND
+        return ClusterVersion.decode(row) if row is not None else GROUND
     except ValueError as error:
         raise Corruption(path, 0, f"its cluster version row can't be read: {error}") from error
 

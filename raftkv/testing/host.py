@@ -29,9 +29,9 @@ from raftkv.daemons.options import BadOptions, DaemonOptions
 from raftkv.daemons.process import garbage
 from raftkv.daemons.process.logs import configure_logging, say_last
 from raftkv.daemons.shardkv.role import ShardKvRole
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.timeouts import ELECTION_TIMEOUT_MS_MIN
 from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.storage.disk import OsDisk

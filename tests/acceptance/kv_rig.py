@@ -30,8 +30,8 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import PRESENT
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.cluster import ALL_KEYS, Cluster, Group
 from raftkv.sim.network import LATENCY_S_MIN, Pipe, cut_between
@@ -118,7 +118,7 @@ class Rig(BaseRig[DaemonProcess]):
         join: bool = True,
         coordinators: int = 0,
         coordinator_groups: int = 1,
-        level: int = PRESENT.highest,
+        cluster_version: int = PRESENT.highest,
         daemon_options: Callable[[DaemonOptions], DaemonOptions] = lambda options: options,
     ) -> None:
         self.seed = seed
@@ -136,7 +136,7 @@ class Rig(BaseRig[DaemonProcess]):
                 (64, 64),
                 coordinators=coordinators,
                 coordinator_groups=coordinator_groups,
-                level=level,
+                cluster_version=cluster_version,
             ),
             workload=WorkPlan(clients=0),
             network=NetworkPlan((0.5, 0.5), (0.1, 0.1), (0, 0), 0.0),

@@ -186,7 +186,9 @@ def test_corrected_join_completes_when_the_group_starts():
 
 def test_group_that_cannot_raise_its_version_is_found(monkeypatch):
     with JoinRig(is_started=False) as rig:
-        monkeypatch.setattr(MapFollower, "_follow_level", do_nothing)  # as if a replica had died after the bootstrap
+        monkeypatch.setattr(
+            MapFollower, "_follow_cluster_version", do_nothing
+        )  # as if a replica had died after the bootstrap
         rig.start_group()
         rig.join_at(WRONG_PORTS)
         rig.sleep(3)

@@ -12,7 +12,7 @@ from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.shardkv.machine import KvMachine
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, one_group
 from tests.wire import OPERATE
 
@@ -47,7 +47,7 @@ class Source:
 
     def __init__(self) -> None:
         self.replica: Replica[KvMachine] = kv_replica(config=one_group(shards=self.SHARDS))
-        self.replica.machine.set_level(PRESENT.highest)
+        self.replica.machine.set_cluster_version(PRESENT.highest)
         self.client = Client(1, shards=self.SHARDS)
 
     def operate(self, key: bytes, *operations: Operation) -> list[Any]:

@@ -22,7 +22,7 @@ from raftkv.machines.shardkv.keys.receipts import RECEIPT_MS, Requeued
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.replies.restores import NO_RESTORE
 from tests.backup.sources import READ_ALL, Source, filling
 from tests.machines.streams import spoil
@@ -54,7 +54,7 @@ class Target(BackupClient):
     def __init__(self) -> None:
         self.groups = {gid: kv_replica(gid, config=MAP) for gid in MAP.groups}
         for replica in self.groups.values():
-            replica.machine.set_level(PRESENT.highest)
+            replica.machine.set_cluster_version(PRESENT.highest)
         self.mark = b""
         self.commands_left = -1
         self.sizes: list[int] = []

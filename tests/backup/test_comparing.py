@@ -13,8 +13,8 @@ from raftkv.client.admin.upgrade import releases
 from raftkv.machines.rows import KIND_VALUE, Incarnation, shard_prefix
 from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import ConnectFailed, Unavailable
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.requests.backups import DigestState
 from raftkv.storage.inspection import encode_sections, sections_of
 from tests.virtual import run_virtual

@@ -201,7 +201,7 @@ def test_a_manifest_that_an_editor_has_saved_is_the_same(encoding: str) -> None:
     ("encoded", "text"),
     [
         (b'{"format": 3, "release": "9.0"}', "written by release 9.0"),
-        (Files("a").manifest._replace(level=99).encode(), "written by release"),
+        (Files("a").manifest._replace(cluster_version=99).encode(), "written by release"),
         (Files("a").manifest.encode().replace(b'"places": [1]', b'"places": [0]'), "has been changed"),
         (Files("../a").manifest.encode(), "not the manifest"),
         (b"[]", "not the manifest"),

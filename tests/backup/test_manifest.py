@@ -11,7 +11,7 @@ from raftkv import __version__
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged, decode_manifest
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.storage.checkpoint import Part
 from tests.backup.fake_files import Files, add, names
 
@@ -40,7 +40,7 @@ def test_a_salvaged_manifest_has_format_2() -> None:
 
 def test_a_backup_of_a_later_cluster_version_is_refused() -> None:
     with pytest.raises(BackupError, match="use that release or a later one"):
-        decode_manifest(ORDINARY._replace(level=PRESENT.highest + 1).encode(), "file")
+        decode_manifest(ORDINARY._replace(cluster_version=PRESENT.highest + 1).encode(), "file")
 
 
 def test_salvages_with_other_contents_have_other_ids() -> None:

@@ -17,7 +17,7 @@ from raftkv.backup.restoring import BATCH_BYTES, Mark, Restoring, check_target
 from raftkv.backup.throttle import Throttle
 from raftkv.machines.records import Pair
 from raftkv.machines.results import OK
-from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.restores import NO_RESTORE
 from tests.client.fakes import Asked, FakeCluster
@@ -32,7 +32,9 @@ def test_a_restore_resumes_at_a_mark_of_an_earlier_release() -> None:
 
 
 def test_backup_and_restore_are_refused_below_the_floor() -> None:
-    client = Mock(["standing"], standing=AsyncMock(return_value=Mock(level=PRESENT.level(FLOOR.number - 1))))
+    client = Mock(
+        ["standing"], standing=AsyncMock(return_value=Mock(cluster_version=PRESENT.cluster_version(FLOOR.number - 1)))
+    )
     for start in (take(client).__aenter__(), check_target(client, Mock([]))):
         with pytest.raises(BackupError, match="has version 4, and this client requires version 5: run `raftkv-ctl upg"):
             asyncio.run(start)

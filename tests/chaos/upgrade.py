@@ -10,7 +10,7 @@ import os
 import time
 
 from raftkv.client.admin.controllers import Controllers
-from raftkv.protocol import levels
+from raftkv.protocol import cluster_versions as cluster_versions
 from tests.chaos.cluster import COMMAND_TIMEOUT_S, POLL_S, PRESENT, ChaosCluster, Daemon, Release
 from tests.chaos.faults import MAP, Scene
 
@@ -99,7 +99,7 @@ async def _behind(cluster: ChaosCluster) -> list[str]:
     return [
         daemon.name
         for daemon, report in zip(cluster.daemons, reports, strict=True)
-        if report is None or report["level"] < levels.PRESENT.highest
+        if report is None or report["level"] < cluster_versions.PRESENT.highest
     ]
 
 
@@ -115,7 +115,9 @@ async def _cannot_go_back(victim: Daemon, old: Release) -> None:
         await asyncio.sleep(POLL_S)
     assert victim.popen is not None
     status, log = victim.popen.returncode, victim.log_of_this_start()
-    why = f"is at cluster version {levels.PRESENT.highest}, which this release, {old.version}, doesn't support"
+    why = (
+        f"is at cluster version {cluster_versions.PRESENT.highest}, which this release, {old.version}, doesn't support"
+    )
     assert status == os.EX_CONFIG and why in log, f"{old.name} on the data of {victim.name}: {status}, {log[-2000:]}"
     victim.release = PRESENT
     victim.start()

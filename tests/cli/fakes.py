@@ -241,7 +241,7 @@ class FakeTransaction:
         self.txid = b""
         self.phase = TxnPhase.NEW
         self.locked: list[bytes] = []
-        self._cluster = SimpleNamespace(router=SimpleNamespace(level=0))
+        self._cluster = SimpleNamespace(router=SimpleNamespace(cluster_version=0))
         self._writes = {}
         self._versions = {}
         """The keys that a bulk write assumes to be absent."""

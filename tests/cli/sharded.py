@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.options import DaemonOptions
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.cli.secured import CONTROLLERS, WITH_KEY, Login, Simulated
 from tests.sim.support import SmallWorld
 
@@ -22,7 +22,7 @@ class Sharded(Simulated):
     """One controller, and groups 1, 2, … on hosts named like g1r0."""
 
     def __init__(self, shards: int, groups: int, replicas: int, has_coordinator: bool = False) -> None:
-        self.world, self.daemons, self._level = SmallWorld(), {}, PRESENT.highest
+        self.world, self.daemons, self._cluster_version = SmallWorld(), {}, PRESENT.highest
         peers = {0: CONTROLLERS[0]}
         common = DaemonOptions("controller", 0, peers[0], peers, "data", shards=shards, wal_segment_bytes=1 << 16)
         common = replace(common, **WITH_KEY)

@@ -42,7 +42,8 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
 from raftkv.machines.commands.keys import KeyWrite
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol import errors, levels
+from raftkv.protocol import cluster_versions as cluster_versions
+from raftkv.protocol import errors
 from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.messages import Verb, encode_refused
 from raftkv.protocol.requests.reads import FOLLOWER_OK
@@ -566,7 +567,7 @@ def test_a_server_of_another_group_gets_no_write_and_its_value_is_ignored(served
     cluster.data[b"k"] = (b"v", 1)
     stranger = cluster.groups[2][0]
     cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: (stranger.address,)})
-    stranger.hello = replace(stranger.hello, highest=levels.PRESENT.highest)
+    stranger.hello = replace(stranger.hello, highest=cluster_versions.PRESENT.highest)
     cluster.everywhere(2, on_verb(Verb.READ, lambda asked: asked.reply([b"wrong", 1]) or True))
     code, out, _ = kv(served, *line.split())
     assert (code, out, cluster.asked(Verb.WRITE)) == (ExitCode.REFUSED, b"", [])
@@ -579,7 +580,7 @@ def test_sequential_round_trips(served: Served, line: str, output: bytes) -> Non
     cluster.data[b"k"] = (b"v", 1)
     cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: tuple(each.address for each in cluster.groups[1])})
     for server in cluster.servers:
-        server.says_hello, server.hello = False, replace(server.hello, highest=levels.PRESENT.highest)
+        server.says_hello, server.hello = False, replace(server.hello, highest=cluster_versions.PRESENT.highest)
         server.rules += [on_verb(verb, lambda asked: True) for verb in (Verb.CONFIG, Verb.READ)]
 
     def round_trip(servers: list[FakeServer], requests: int) -> None:

@@ -25,7 +25,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.messages import (
     KIND_HELLO,
     Hello,
@@ -59,7 +59,7 @@ from tests.virtual import run_virtual
 from tests.wire import APPEND, APPEND_IF, CAS, DELETE, DELETE_SLICE, INCR, PUT, CoordinateOp, ReadOp
 
 CLUSTER_ID = b"C" * 16
-LEVEL = PRESENT.level(PRESENT.highest)
+CLUSTER_VERSION = PRESENT.cluster_version(PRESENT.highest)
 
 
 @dataclass
@@ -94,7 +94,12 @@ class FakeServer:
     def __init__(self, cluster: FakeCluster, role: str, gid: int, replica: int) -> None:
         self.cluster = cluster
         self.hello = Hello(
-            cluster_id=CLUSTER_ID, role=role, gid=gid, replica=replica, store_id=b"S" * 16, level=LEVEL.number
+            cluster_id=CLUSTER_ID,
+            role=role,
+            gid=gid,
+            replica=replica,
+            store_id=b"S" * 16,
+            cluster_version=CLUSTER_VERSION.number,
         )
         self.rules: list[Rule] = []
         self.requests: list[Asked] = []
@@ -190,7 +195,7 @@ class FakeServer:
                 "members": {str(self.hello.replica): self.address},
                 "term": 1,
                 "version": self.hello.release,
-                "level": self.hello.level,
+                "level": self.hello.cluster_version,
                 "levels": PRESENT.first[: self.hello.highest + 1],
             }
         if asked.verb == Verb.COORDINATE and asked.body[0] == CoordinateOp.STATUS:
@@ -368,7 +373,7 @@ class FakeCluster:
 
     def config(self, shard_map: ShardMap) -> list[Any]:
         """The reply to a CONFIG, with this map."""
-        state = [0, self.coordinator_groups(), [LEVEL.number, LEVEL.release], self.addresses, []]
+        state = [0, self.coordinator_groups(), [CLUSTER_VERSION.number, CLUSTER_VERSION.release], self.addresses, []]
         return [shard_map.encode(), self.cluster_time_ms, *state, encode_losses(NOTHING_LOST), NO_RESTORE, [0, 0]]
 
     def coordinator_groups(self) -> list[Any]:

@@ -11,8 +11,8 @@ import pytest
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.status import Poller
 from raftkv.client.blocking.clients import SyncRaftKV
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.errors import HandshakeRefused, Timeout
-from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import client, key_of, with_cluster
 from tests.client.served import Served
@@ -24,7 +24,7 @@ TOO_OLD = r"127\.0\.0\.1:\d+ runs release 0\.5\.0, which is too old; .* 0\.6\.0 
 
 def outdate(*servers):
     for server in servers:
-        server.hello = replace(server.hello, level=4, highest=4, release="0.5.0")
+        server.hello = replace(server.hello, cluster_version=4, highest=4, release="0.5.0")
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ def test_poll_records_an_outdated_replica_and_accepts_one_of_the_floors_release(
     async def run(cluster):
         old, accepted, _ = cluster.controllers
         outdate(old)
-        accepted.hello = replace(accepted.hello, level=4, highest=FLOOR.number, release=FLOOR.release)
+        accepted.hello = replace(accepted.hello, cluster_version=4, highest=FLOOR.number, release=FLOOR.release)
         async with Controllers(cluster.addresses) as controllers:
             poller = Poller(controllers.status_of, None)
             answers = await poller.poll(cluster.addresses)

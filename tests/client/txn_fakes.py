@@ -28,7 +28,7 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import Check, Exists, Get, Gets, KeysRead, Queue, Range
 from raftkv.storage.engine import Overlay
-from tests.client.fakes import LEVEL, Asked, FakeCluster, FakeServer, with_cluster
+from tests.client.fakes import CLUSTER_VERSION, Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, cluster_time_command, config_command, read_key
 from tests.protocol.request_samples import decoded
 from tests.wire import (
@@ -82,7 +82,7 @@ class TxnCluster(FakeCluster):
         for gid in self.gids:
             if gid not in self.machines:
                 self.machines[gid] = Replica(KvMachine(gid))
-                self.machines[gid].machine.set_level(LEVEL.number)
+                self.machines[gid].machine.set_cluster_version(CLUSTER_VERSION.number)
             assert self.machines[gid].run_one(config_command(self.shard_map))[0] == 0
         self.tick(0)
 

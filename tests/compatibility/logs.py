@@ -46,9 +46,9 @@ def replay(log: Log) -> Iterator[tuple[int, int]]:
     """Apply the log to an empty replica. For each entry, yield checksums of its results and of the changed rows."""
     others = {"controller": ShardMapMachine, "coordinator": CoordinatorMachine}
     replica = Replica(KvMachine(log.gid) if log.role == "shardkv" else others[log.role]())
-    for level, encoded in log.entries:
-        if level != replica.machine.level:
-            replica.machine.set_level(level)
+    for cluster_version, encoded in log.entries:
+        if cluster_version != replica.machine.cluster_version:
+            replica.machine.set_cluster_version(cluster_version)
         before = dict(replica.engine.rows)
         results = [_without_error_text(result) for result in replica.apply(Entry.decode(encoded))]
         changed = sorted(before.items() ^ replica.engine.rows.items())

@@ -37,13 +37,13 @@ from tests.compatibility.data import (
     claimed,
     stored,
 )
-from tests.compatibility.old_release import LEVELS, become_the_old_release
+from tests.compatibility.old_release import CLUSTER_VERSIONS, become_the_old_release
 from tests.system.resp import Resp
 from tests.waiting import wait_until
 
-USERS_LEVEL = LOCKS_LEVEL = COLLECTIONS_LEVEL = 2
-NODES_LEVEL = 3
-JOURNALS_LEVEL = 5
+USERS_VERSION = LOCKS_VERSION = COLLECTIONS_VERSION = 2
+NODES_VERSION = 3
+JOURNALS_VERSION = 5
 
 SHARDS = 4
 DAY_S = 86_400
@@ -88,11 +88,11 @@ def write_strings(kv: SyncRaftKV) -> None:
     wait_until(lambda: kv.get(b"expired") is None)
 
 
-def write_with_redis(redis: Resp, level: int) -> list[str]:
+def write_with_redis(redis: Resp, cluster_version: int) -> list[str]:
     """Return the commands that read the data back."""
     writes = ["INCRBY counter 42", f"SET redis:expires x EX {2 * DAY_S}", "SELECT 1", "SET name one", "SELECT 0"]
     reads = ["GET counter", "SELECT 1", "GET name", "DBSIZE", "SELECT 0"]
-    if level >= COLLECTIONS_LEVEL:
+    if cluster_version >= COLLECTIONS_VERSION:
         for size, count in (("small", 3), ("paged", 200)):
             names = [f"{number:03}" * 10 for number in range(count)]
             writes += [
@@ -136,20 +136,20 @@ def write_users(admin: SyncControllers) -> dict[str, str]:
     return found
 
 
-def fill(cluster: RecordedCluster, level: int, kv: SyncRaftKV, admin: SyncControllers) -> dict[str, Any]:
+def fill(cluster: RecordedCluster, cluster_version: int, kv: SyncRaftKV, admin: SyncControllers) -> dict[str, Any]:
     """Write every kind of data that the release has, and return what it reports of them."""
     expected: dict[str, Any] = {}
     write_strings(kv)
     with Resp(cluster.redis_port()) as redis:
-        reads = write_with_redis(redis, level)
+        reads = write_with_redis(redis, cluster_version)
         expected["redis"] = ask_all(redis, reads)
         keys = ["expires:tomorrow", "redis:expires", "hash:small", "hash:paged", "counter"]
         expected["ttls"] = {key: redis.ask("TTL", key) for key in keys}
-    if level >= LOCKS_LEVEL:
+    if cluster_version >= LOCKS_VERSION:
         expected["fences"] = write_locks(kv)
-    if level >= JOURNALS_LEVEL:
+    if cluster_version >= JOURNALS_VERSION:
         expected["changes"] = write_journal(kv)
-    if level >= USERS_LEVEL:
+    if cluster_version >= USERS_VERSION:
         expected["secrets"] = write_users(admin)
         if cluster.is_node:
             admin.set_auth("on")
@@ -166,11 +166,11 @@ def key_in(shard: int, name: str) -> bytes:
     return next(key for key in keys if shard_of(key, SHARDS) == shard)
 
 
-def record(cluster: RecordedCluster, level: int, has_backup: bool) -> dict[str, Any]:
+def record(cluster: RecordedCluster, cluster_version: int, has_backup: bool) -> dict[str, Any]:
     create(cluster)
-    cluster.wait_for_version(level)
+    cluster.wait_for_version(cluster_version)
     with cluster.client() as kv, cluster.admin() as admin:
-        expected = fill(cluster, level, kv, admin)
+        expected = fill(cluster, cluster_version, kv, admin)
         shard_map, moving = admin.query(), shard_of(b"large", SHARDS)
         source = shard_map.owners[moving]
         target = 3 - source
@@ -234,15 +234,15 @@ def check_recovery(cluster: RecordedCluster, expected: dict[str, Any]) -> None:
 
 
 def main(version: str) -> None:
-    level = LEVELS[version]
-    kinds = ["killed", "node"] if level >= NODES_LEVEL else ["killed"]
+    cluster_version = CLUSTER_VERSIONS[version]
+    kinds = ["killed", "node"] if cluster_version >= NODES_VERSION else ["killed"]
     for kind in kinds:
         name = f"{version}-{kind}"
         assert not (FOLDER / f"{name}.tar.xz").exists(), f"{name} is already recorded"
         with claimed(name), tempfile.TemporaryDirectory() as folder:
             cluster = RecordedCluster(name, Path(folder))
             try:
-                expected = record(cluster, level, has_backup=kind == kinds[-1])
+                expected = record(cluster, cluster_version, has_backup=kind == kinds[-1])
                 pack(cluster, expected)
                 check_recovery(cluster, expected)
             finally:

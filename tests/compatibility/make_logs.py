@@ -20,8 +20,8 @@ import pytest
 import raftkv
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.shardkv.machine import KvMachine
+from raftkv.machines.versioned import UnknownCommand
 from raftkv.raft.entry import Entry
 from tests.compatibility.logs import Log, path_of, replay, write_logs
 from tests.compatibility.old_release import COMMITS, ROOT
@@ -43,7 +43,7 @@ def collect() -> list[Log]:
             origin = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
             log = logs.setdefault(machine, Log(origin, role, getattr(machine, "gid", 0), [], []))
             if len(log.entries) < ENTRIES_MAX:
-                log.entries.append((machine.level, bytes(entry.encoded)))
+                log.entries.append((machine.cluster_version, bytes(entry.encoded)))
             return apply(machine, view, entry, commands)
 
         patch.setattr(kind, "apply", recording)
@@ -76,10 +76,12 @@ def replay_traced(log: Log) -> set[tuple]:
         return set()
     finally:
         sys.settrace(None)
-    for level, encoded in log.entries:
+    for cluster_version, encoded in log.entries:
         with suppress(ValueError, TypeError):  # the data is not an array
             commands = msgpack.unpackb(Entry.decode(encoded).data)
-            covered |= {(log.role, level, repr(command[:1])) for command in commands if isinstance(command, list)}
+            covered |= {
+                (log.role, cluster_version, repr(command[:1])) for command in commands if isinstance(command, list)
+            }
     return covered
 
 

@@ -13,7 +13,7 @@ import msgpack
 
 from raftkv.machines import codec
 from raftkv.machines.rules import refuse
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests import wire as w
 
 SHARDS, SHARD = 16, 15  # the keys' hash tag is in this shard
@@ -193,9 +193,9 @@ def mutated(role: str, numbers: Container[int]) -> Iterator[bytes]:
     return (each for sample in SAMPLES[role] if sample[w.NUMBER] in numbers for each in mutations(sample))
 
 
-def states(role: str, level: int) -> list[tuple[int, int]]:
+def states(role: str, cluster_version: int) -> list[tuple[int, int]]:
     """Return the numbers of shards and the cluster versions under which a release at `level` validates each command."""
-    return [(SHARDS, level), (0, level), (SHARDS, 0)] if role == "group" else [(0, level)]
+    return [(SHARDS, cluster_version), (0, cluster_version), (SHARDS, 0)] if role == "group" else [(0, cluster_version)]
 
 
 def verdict(refusal: list[Any] | None) -> list[Any]:

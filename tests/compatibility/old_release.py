@@ -36,7 +36,7 @@ COMMITS = {
     "0.5.0": "79c84931",
     "0.6.0": "c16f87a8",
 }
-LEVELS = {version: level for level, version in enumerate(COMMITS)}
+CLUSTER_VERSIONS = {version: cluster_version for cluster_version, version in enumerate(COMMITS)}
 """The highest cluster version of each release."""
 ROOT = Path(__file__).parents[2]
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv import Denied, LockTimeout
 from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
-from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 from tests.compatibility.data import LAST_WRITE, SEED, RecordedCluster, as_json, ask_all, base_port_of, claimed, unpack
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.system.resp import Resp

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.clusters import run
-from tests.compatibility.old_release import LEVELS, VERSION, old_environment
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION, old_environment
 from tests.system.cluster import Cluster, running
 
 
@@ -24,7 +24,7 @@ def test_a_young_cluster_of_the_baseline_stays_at_its_version_after_a_crash(tmp_
         with cluster.admin() as admin:
             assert len(admin.query().owners) == shards
         time.sleep(1)
-        assert {process.status()["level"] for process in cluster.controllers} == {LEVELS[VERSION]}
+        assert {process.status()["level"] for process in cluster.controllers} == {CLUSTER_VERSIONS[VERSION]}
 
 
 @pytest.mark.release

@@ -14,7 +14,7 @@ import pytest
 from raftkv.cli.tools.local.cluster import daemon_arguments, require_state
 from raftkv.cli.tools.local.state import LocalProcess
 from raftkv.daemons.failpoints import FLOOR_NAMES
-from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 from tests.compatibility.data import KILLED
 from tests.compatibility.opened import OpenedCluster, check_upgrade, check_whole, opened, shares_ports
 from tests.waiting import wait_until

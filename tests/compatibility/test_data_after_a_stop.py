@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client.txn.status import TxnStatus
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 from tests.compatibility.opened import TEST_S_MAX, OpenedCluster, check_resent_write, check_upgrade, opened
 from tests.salvage.on_disk import pairs_in
 from tests.system.resp import Resp

@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 import raftkv
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 from tests.compatibility.nodes import loopback_nodes
-from tests.compatibility.old_release import LEVELS, VERSION
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION
 from tests.compatibility.procedure import NEW, Load, Operator, check_release, logs_of, release
 from tests.nodes.cluster import supervised
 from tests.system.cluster import Cluster, running
@@ -32,7 +32,7 @@ def old_cluster(folder, clients):
         for daemon in cluster.processes:
             daemon.wait_ready()
         operator.type(f"raftkv-ctl join 1:{','.join(daemon.address for daemon in cluster.groups[1])}", TOO_OLD)
-        raised = f"the group is at cluster version {LEVELS[TOO_OLD]}"
+        raised = f"the group is at cluster version {CLUSTER_VERSIONS[TOO_OLD]}"
         wait_until(lambda: all(raised in daemon.log() for daemon in cluster.processes))
         yield operator
         assert "Traceback" not in logs_of(cluster)
@@ -62,7 +62,7 @@ def test_upgrade_from_a_refused_release_is_rolled_back_under_load(tmp_path):
             install(operator, machine, NEW)
             check_advice(lambda: operator.attempt("raftkv-ctl status"), machine, INSTALL_BASELINE)
             load.goes_on()
-            assert {daemon.status()["level"] for daemon in machine} == {LEVELS[TOO_OLD]}
+            assert {daemon.status()["level"] for daemon in machine} == {CLUSTER_VERSIONS[TOO_OLD]}
             operator.restart(machine, TOO_OLD)
             operator.stop(operator.machines[1])  # every majority now needs the replicas that were rolled back
             load.goes_on()
@@ -99,7 +99,7 @@ def test_baseline_below_the_floor_keeps_serving_until_the_upgrade_command(tmp_pa
                 for replicas in groups:
                     make_leader(cluster, replicas, number)
                 load.goes_on()
-                assert {daemon.status()["level"] for daemon in cluster.processes} == {LEVELS[TOO_OLD]}
+                assert {daemon.status()["level"] for daemon in cluster.processes} == {CLUSTER_VERSIONS[TOO_OLD]}
             operator.type("raftkv-ctl upgrade", NEW)
             operator.wait_until_healthy()
             assert {daemon.status()["level"] for daemon in cluster.processes} == {FLOOR.number}

@@ -13,9 +13,9 @@ import pytest
 
 import raftkv
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
-from tests.compatibility.old_release import LEVELS, VERSION, old_source
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION, old_source
 from tests.compatibility.procedure import DATA, DAY_S, NEW, Load, status_of
 from tests.nodes.cluster import Node, summary_of
 from tests.system.collection_data import READS, SIZES, write_collections
@@ -81,7 +81,7 @@ def cluster_versions(cluster: MixedNodes) -> set[int]:
 
 
 def upgrade(cluster: MixedNodes) -> None:
-    assert cluster_versions(cluster) == {LEVELS[VERSION]}
+    assert cluster_versions(cluster) == {CLUSTER_VERSIONS[VERSION]}
     cluster.type(NEW, "raftkv-ctl upgrade")
     assert cluster_versions(cluster) == {PRESENT.highest}
 
@@ -227,7 +227,7 @@ def test_rolling_upgrade_rollback_and_upgrade_of_nodes(tmp_path: Path) -> None:
                 rollout.change(before, f"scale {groups}")
                 rollout.switch(1, "crash", after)
                 rollout.switch(2, "stop", after)
-                assert cluster_versions(cluster) == {LEVELS[VERSION]}
+                assert cluster_versions(cluster) == {CLUSTER_VERSIONS[VERSION]}
             for number in range(3):
                 rollout.switch(number, "stop", NEW)
             upgrade(cluster)

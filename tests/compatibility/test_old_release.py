@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.compatibility import old_release
 from tests.compatibility.old_release import ROOT, old_command, old_environment, old_source
 
@@ -29,8 +29,12 @@ def test_its_package_is_that_of_the_history(version: str) -> None:
 
 
 def test_every_release_before_this_one_is_listed() -> None:
-    earlier = {release: level for level, release in enumerate(PRESENT.first) if release != PRESENT.name}
-    assert earlier.items() <= old_release.LEVELS.items() and list(old_release.LEVELS) == list(old_release.COMMITS)
+    earlier = {
+        release: cluster_version for cluster_version, release in enumerate(PRESENT.first) if release != PRESENT.name
+    }
+    assert earlier.items() <= old_release.CLUSTER_VERSIONS.items() and list(old_release.CLUSTER_VERSIONS) == list(
+        old_release.COMMITS
+    )
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.compatibility.nodes import MixedNodes
-from tests.compatibility.old_release import LEVELS, VERSION
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION
 from tests.compatibility.procedure import DATA, NEW, Load, release, settings_in, status_of
 from tests.nodes.cluster import Node, supervised
 from tests.nodes.network import Network, private_network
@@ -63,7 +63,7 @@ class Rollout:
         for node in self.cluster.nodes:
             self.stop(node, version)
             self.rejoin(node, version, variables[node])
-        assert self.cluster_versions() == {LEVELS[VERSION]}
+        assert self.cluster_versions() == {CLUSTER_VERSIONS[VERSION]}
 
     def status(self, version: str = NEW) -> str:
         """Wait until `status` ends with `healthy`, as upgrade scripts do, and return its output."""
@@ -96,7 +96,7 @@ class Rollout:
             text = " ".join(output.split())
             assert reason in text and "RAFTKV_INSECURE=1" in text, output
             assert all(address in text for address in daemons), output
-        assert self.cluster_versions() == {LEVELS[VERSION]}
+        assert self.cluster_versions() == {CLUSTER_VERSIONS[VERSION]}
 
     def upgrade(self) -> None:
         assert "RAFTKV_INSECURE" not in self.status()

@@ -15,13 +15,13 @@ import pytest
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
 from raftkv.machines.rules import refuse
 from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
-from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environment
+from tests.compatibility.old_release import CLUSTER_VERSIONS, ROOT, VERSION, old_environment
 
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
 
 
 def numbers_of(role):
-    return {number for number, kind in CODECS[role].kinds.items() if kind.since <= LEVELS[VERSION]}
+    return {number for number, kind in CODECS[role].kinds.items() if kind.since <= CLUSTER_VERSIONS[VERSION]}
 
 
 @pytest.mark.parametrize("role", CODECS)
@@ -30,7 +30,7 @@ def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_byte
     assert {number for number, *_ in SAMPLES[role]} == numbers_of(role)
     for encoded in map(msgpack.packb, SAMPLES[role]):
         command = codec.decode(encoded)
-        assert refuse(command, *states(role, LEVELS[VERSION])[0]) is None, command
+        assert refuse(command, *states(role, CLUSTER_VERSIONS[VERSION])[0]) is None, command
         assert command.encode() == msgpack.packb(command.to_array()) == encoded
 
 
@@ -44,7 +44,7 @@ def test_mutated_commands_get_the_same_verdicts(role):
     with subprocess.Popen(program, env=environment, stdout=subprocess.PIPE) as old:
         for encoded, expected in zip(mutated(role, numbers), msgpack.Unpacker(old.stdout), strict=True):
             command = codec.decode(encoded)
-            for state, theirs in zip(states(role, LEVELS[VERSION]), expected, strict=True):
+            for state, theirs in zip(states(role, CLUSTER_VERSIONS[VERSION]), expected, strict=True):
                 ours = verdict(refuse(command, *state))
                 if ours != theirs:
                     differences.append((encoded[:100], len(encoded), state, theirs, ours))

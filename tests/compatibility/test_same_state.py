@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environment, old_source
+from tests.compatibility.old_release import CLUSTER_VERSIONS, ROOT, VERSION, old_environment, old_source
 from tests.compatibility.user_stream import digest
 from tests.machines.streams import state_digest
 
@@ -28,15 +28,19 @@ def printed_by_baseline(program: str) -> list[str]:
     return lines
 
 
-OLD_LEVELS = [pytest.param(level, marks=pytest.mark.release) for level in range(LEVELS[VERSION])]
-"""In CI, `STATES` in tests/machines/test_levels.py and the recorded logs stand for these."""
+OLD_VERSIONS = [
+    pytest.param(cluster_version, marks=pytest.mark.release) for cluster_version in range(CLUSTER_VERSIONS[VERSION])
+]
+"""In CI, `STATES` in tests/machines/test_cluster_versions.py and the recorded logs stand for these."""
 
 
-@pytest.mark.parametrize("level", [*OLD_LEVELS, LEVELS[VERSION]])
-def test_streams_of_commands_leave_the_same_rows(level: int) -> None:
-    program = f"from tests.machines.streams import state_digest; [print(state_digest(s, {level})) for s in {SEEDS}]"
+@pytest.mark.parametrize("level", [*OLD_VERSIONS, CLUSTER_VERSIONS[VERSION]])
+def test_streams_of_commands_leave_the_same_rows(cluster_version: int) -> None:
+    program = (
+        f"from tests.machines.streams import state_digest; [print(state_digest(s, {cluster_version})) for s in {SEEDS}]"
+    )
     expected = printed_by_baseline(program)
-    assert [state_digest(seed, level) for seed in SEEDS] == expected and len(set(expected)) == len(SEEDS)
+    assert [state_digest(seed, cluster_version) for seed in SEEDS] == expected and len(set(expected)) == len(SEEDS)
 
 
 def test_changes_of_users_leave_the_same_rows() -> None:

@@ -16,12 +16,12 @@ import redis
 
 import raftkv
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import run
 from tests.compatibility import secure_application
 from tests.compatibility.application import connect, connect_redis
-from tests.compatibility.old_release import LEVELS, VERSION
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION
 from tests.compatibility.procedure import (
     DATA,
     HOST,
@@ -81,7 +81,7 @@ class SecureOperator(Operator):
                 self.restart(machine, version, self.daemon_settings)
                 for login in self.revoked:
                     check_refused(self.cluster, login)
-        assert self.daemons() == {(version_number(version), LEVELS[VERSION])}
+        assert self.daemons() == {(version_number(version), CLUSTER_VERSIONS[VERSION])}
 
     def daemons(self):
         """Return the releases and cluster versions of the daemons."""

@@ -9,9 +9,9 @@ import pytest
 import redis
 
 import raftkv
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests import manual
-from tests.compatibility.old_release import LEVELS, VERSION
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION
 from tests.compatibility.procedure import (
     DATA,
     DAY_S,
@@ -48,11 +48,13 @@ def upgrade(operator):
     with operator.step("forward again"):
         operator.restart([leader])
     with operator.step("raftkv-ctl upgrade"):
-        assert {daemon.status()["level"] for daemon in cluster.processes} == {LEVELS[VERSION]}
+        assert {daemon.status()["level"] for daemon in cluster.processes} == {CLUSTER_VERSIONS[VERSION]}
         [screen] = manual.blocks("docs/operating/upgrades.md", "text", "Upgrades")
         for command, shown in manual.steps(screen):
             last = " ".join(shown.rpartition("…")[2].split())  # the manual shows a terminal, and this is a pipe
-            expected = last.replace(f"from cluster version {PRESENT.highest - 1} ", f"from level {LEVELS[VERSION]} ")
+            expected = last.replace(
+                f"from cluster version {PRESENT.highest - 1} ", f"from level {CLUSTER_VERSIONS[VERSION]} "
+            )
             assert operator.type(command).splitlines()[-1] == expected
         assert {daemon.status()["level"] for daemon in cluster.processes} == {PRESENT.highest}
 

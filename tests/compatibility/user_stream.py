@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.users import ADMIN, CERTIFICATE, MONITOR, READ, WRITE
-from tests.compatibility.old_release import LEVELS, VERSION
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION
 from tests.machines.support import Controllers, Replica
 from tests.wire import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET
 
@@ -35,7 +35,7 @@ def digest(seed: int) -> str:
     controllers = Controllers()
     copies: list[Replica[Any]] = [Replica(KvMachine(1)), Replica(CoordinatorMachine())]
     for replica in (controllers, *copies):
-        replica.machine.set_level(LEVELS[VERSION])
+        replica.machine.set_cluster_version(CLUSTER_VERSIONS[VERSION])
     table = controllers.machine.users
     for _ in range(200):
         since = table.num

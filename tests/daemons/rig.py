@@ -41,7 +41,7 @@ def idle_listener() -> Any:
     return SimpleNamespace(
         role_changed=lambda role, term: None,
         applied=lambda: None,
-        level_appended=lambda: None,
+        cluster_version_appended=lambda: None,
         has_watchers=lambda: True,
         imported_bytes=lambda: 0,
         is_exporting=lambda: False,
@@ -134,7 +134,7 @@ class Rig:
             send=self._sent,
             address_of=lambda peer: f"peer:{peer}",
             known_by_all=lambda: None,
-            lagging=lambda level: None,
+            lagging=lambda cluster_version: None,
             regressed=lambda peer, reason: None,
             membership_changed=lambda: None,
         )

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftkv.daemons.failpoints import FLOOR_NAMES
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.sim.loop import ProcessEnded
 from raftkv.sim.next_release import NEXT
 from tests.acceptance.kv_rig import Rig
@@ -30,7 +30,7 @@ def install(rig, processes, release):
 
 def cluster(release):
     """Return a cluster of this release with one key, one version below the floor of NEW."""
-    rig = Rig(3, 1, controllers=3, level=BELOW)
+    rig = Rig(3, 1, controllers=3, cluster_version=BELOW)
     rig.user = rig.clerk()
     rig.user.do(rig.user.kv.put("k", "0"))
     install(rig, rig.cluster.daemons, release)
@@ -42,8 +42,8 @@ def serves(rig):
     return rig.user.do(rig.user.kv.incr("k")) == before + 1
 
 
-def levels(processes):
-    return {process.daemon.store.identity.level.number for process in processes if process.running}
+def cluster_versions(processes):
+    return {process.daemon.store.identity.cluster_version.number for process in processes if process.running}
 
 
 def problem(process):
@@ -56,7 +56,7 @@ def replicas(rig, places):
 
 def test_new_cluster_passes_the_floor_on_its_way_to_the_highest_version():
     with Rig(3, 1, controllers=3) as rig:
-        rig.wait_until(lambda: levels(rig.cluster.daemons) == {PRESENT.highest}, "the version")
+        rig.wait_until(lambda: cluster_versions(rig.cluster.daemons) == {PRESENT.highest}, "the version")
 
 
 def test_crashed_replica_without_a_quorum_does_not_blame_the_version():
@@ -67,7 +67,7 @@ def test_crashed_replica_without_a_quorum_does_not_blame_the_version():
         install(rig, [alone], PRESENT)
         rig.sleep(3)
         problems = dict(alone.daemon.status()["not_ready"])
-        assert alone.daemon.store.level.number == 0 and "version" not in str(problems)
+        assert alone.daemon.store.cluster_version.number == 0 and "version" not in str(problems)
         assert problems["leader"] and problems["applied"].startswith("it is starting")
 
 
@@ -78,10 +78,10 @@ def test_majority_raises_its_group_without_a_dead_member_and_stops_at_the_floor(
             process.kill()
         install(rig, replicas(rig, slice(2)), NEW)
         rig.sleep(5)
-        assert serves(rig) and levels(rig.cluster.daemons) == {NEW.lowest}
+        assert serves(rig) and cluster_versions(rig.cluster.daemons) == {NEW.lowest}
         install(rig, dead, NEW)
         rig.wait_until(lambda: not any(each.daemon.status()["not_ready"] for each in dead), "readiness")
-        assert levels(dead) == {NEW.lowest}
+        assert cluster_versions(dead) == {NEW.lowest}
 
 
 @pytest.mark.parametrize("name", FLOOR_NAMES)
@@ -107,7 +107,7 @@ def test_minority_refuses_too_old_peers_and_can_be_rolled_back():
         mistaken = replicas(rig, slice(1))
         install(rig, mistaken, NEW)
         rig.sleep(5)
-        assert serves(rig) and levels(rig.cluster.daemons) == {BELOW}
+        assert serves(rig) and cluster_versions(rig.cluster.daemons) == {BELOW}
         for process in mistaken:
             check, text = problem(process)
             assert check == "version" and f"runs release {TOO_OLD.name}" in text
@@ -129,23 +129,23 @@ def test_voter_of_the_earlier_release_gets_the_leadership_until_the_operator_upg
             rig.user.do(rig.user.controllers.transfer(rig.leader(group).options.address, 0))
             rig.sleep(1)
             assert rig.leader(group) not in new and leader.replica.raft.term >= term + 2
-        assert serves(rig) and levels(rig.cluster.daemons) == {BELOW}
+        assert serves(rig) and cluster_versions(rig.cluster.daemons) == {BELOW}
         for process in new:
             assert f"with {NEW.name}, or roll back and run it with {EARLIER.name} first" in problem(process)[1]
         rig.user.do(rig.user.controllers.raise_level(NEW.lowest))
         rig.wait_until(lambda: not any(each.daemon.status()["not_ready"] for each in new), "readiness")
-        assert serves(rig) and levels(rig.cluster.daemons) == {NEW.lowest}
+        assert serves(rig) and cluster_versions(rig.cluster.daemons) == {NEW.lowest}
 
 
 def test_majority_raises_its_group_once_the_earlier_voter_is_silent():
     with cluster(EARLIER) as rig:
         install(rig, rig.servers[:2], NEW)
         rig.sleep(3)
-        assert levels(rig.servers) == {BELOW}
+        assert cluster_versions(rig.servers) == {BELOW}
         rig.isolate(rig.servers[2])
         assert serves(rig)
         rig.heal()
-        rig.wait_until(lambda: levels(rig.servers) == {NEW.lowest}, "the earlier voter")
+        rig.wait_until(lambda: cluster_versions(rig.servers) == {NEW.lowest}, "the earlier voter")
 
 
 def test_child_of_a_node_that_is_too_old_says_what_to_do():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.acceptance.kv_rig import Rig
 
 
@@ -19,10 +19,10 @@ class RigWithSilentController(Rig):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_silent_controller_does_not_leave_a_new_cluster_at_level_0(seed: int) -> None:
+def test_a_silent_controller_does_not_leave_a_new_cluster_at_cluster_version_0(seed: int) -> None:
     with RigWithSilentController(3, seed, groups=0, controllers=3) as rig:
         stores = [process.daemon.store for process in rig.servers if process.daemon]
         rig.wait_until(lambda: any(store.identity.cluster_id for store in stores), "a cluster")
         rig.heal()
         rig.wait_until(lambda: all(store.identity.cluster_id for store in stores), "the third controller")
-        assert [store.level.number for store in stores] == [PRESENT.highest] * 3
+        assert [store.cluster_version.number for store in stores] == [PRESENT.highest] * 3

@@ -26,11 +26,11 @@ from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.rules import refuse, refuse_parts
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.users import UserTable
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, Challenge, Password, answer_challenge, hash_secret
 from raftkv.protocol.errors import BadRequest, Busy, TooLarge, from_result
 from raftkv.protocol.frames import FrameParser, encode_frame
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello, Verb, encode_hello, encode_request, hello_array
 from raftkv.protocol.raft_codec import decode_raft, encode_raft
 from raftkv.protocol.replies.watches import PollQuery
@@ -62,7 +62,7 @@ for name, grants in (("root", {b"": ADMIN}), ("app", {b"k/": WRITE})):
     TABLE.users[name] = User((hash_secret(SECRET.encode()),), grants)
 GROUP, CONTROLLERS = KvMachine(1), ShardMapMachine()
 for machine in (GROUP, CONTROLLERS):
-    machine.set_level(PRESENT.highest)
+    machine.set_cluster_version(PRESENT.highest)
 
 
 def with_proof(**fields):
@@ -153,8 +153,8 @@ def check_codecs(encoded):
             assert codec.decode_entry(b"\x92" + encoded + b"\xc0")[0] == command  # a malformed one forces the slow path
         for each in (command, *codec.decode_entry(encoded), *codec.decode_entry(b"\x91" + encoded)):
             assert type(each) is Invalid or codec.decode(each.encode()) == each
-            for shards, level in ((0, 0), (1, PRESENT.highest), (10, PRESENT.highest)):
-                refusal = refuse(each, shards, level)
+            for shards, cluster_version in ((0, 0), (1, PRESENT.highest), (10, PRESENT.highest)):
+                refusal = refuse(each, shards, cluster_version)
                 if refusal is not None or type(each) is Invalid:
                     assert isinstance(from_result(refusal), (BadRequest, TooLarge, Busy))
 

@@ -18,7 +18,7 @@ from raftkv.kubernetes.__main__ import programs
 from raftkv.kubernetes.api import Claim, Pod, StatefulSet, parse_pod
 from raftkv.kubernetes.nodes import PUBLISH_S, Nodes, NotYet
 from raftkv.kubernetes.release import TLS_ENABLED, Generated, Release, Values
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 START_S = 6
@@ -357,10 +357,10 @@ def test_cluster_below_the_floor_is_refused_before_it_shrinks(five):
         ({}, None),
     ],
 )
-def test_cluster_version_is_that_of_the_responding_controllers(monkeypatch, levels, version):
+def test_cluster_version_is_that_of_the_responding_controllers(monkeypatch, cluster_versions, version):
     daemons = [
-        {"replica": name, "level": level, "release": None if level is None else "0.6.0"}
-        for name, level in levels.items()
+        {"replica": name, "level": cluster_version, "release": None if cluster_version is None else "0.6.0"}
+        for name, cluster_version in cluster_versions.items()
     ]
     done = CompletedProcess([], 1, json.dumps({"daemons": daemons}) if daemons else "")
     monkeypatch.setattr("subprocess.run", lambda *_, **__: done)

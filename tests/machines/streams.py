@@ -268,7 +268,7 @@ def journal_commands(rng: random.Random, senders: list[Sender], now_ms: int) -> 
     return [*commands, *[[TRIM, rng.randrange(SHARDS), prefix, now_ms]] * (rng.random() < 0.5)]
 
 
-def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
+def kv_entries(seed: int, entries: int, cluster_version: int = 0) -> Iterator[Entry]:
     """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way.
 
     From `level` 2 on it also has collections, votes and write barriers. Near its end an hour passes, for the sweeps.
@@ -318,7 +318,7 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
             txn = txn_command(rng, keys, now_ms)
             txn = spoil(rng, txn) if rng.random() < 0.1 else txn
             commands.insert(rng.randrange(len(commands) + 1), txn)
-        if level >= 2:
+        if cluster_version >= 2:
             for _ in range(rng.choice([0, 1, 2])):
                 key, by = rng.choice(keys), rng.choice([1, -7, 2**63 - 1])
                 incr = rng.choice(active).next(INCR, shard_of(key, SHARDS), now_ms, key, by)
@@ -330,20 +330,20 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
                 key, operations = collection_operations(rng)
                 operate = rng.choice(active).next(OPERATE, shard_of(key, SHARDS), now_ms, key, operations)
                 commands.append(spoil(rng, operate) if rng.random() < 0.1 else operate)
-            if level >= 3 and rng.random() < 0.6:
+            if cluster_version >= 3 and rng.random() < 0.6:
                 commands.append(range_command(rng, active, keys, now_ms))
-            if level >= 4 and rng.random() < 0.5:
+            if cluster_version >= 4 and rng.random() < 0.5:
                 key, version, expected = rng.choice(keys), rng.choice([None, None, 0]), rng.choice([None, None, b"1"])
                 number, *fields = rng.choice(
                     [(INCR_EXPIRING, 1, rng.choice([1, 900])), (OVERWRITE, b"1", version, expected)]
                 )
                 write = rng.choice(active).next(number, shard_of(key, SHARDS), now_ms, key, *fields)
                 commands.append(spoil(rng, write) if rng.random() < 0.1 else write)
-            if level >= 5 and rng.random() < 0.3:
+            if cluster_version >= 5 and rng.random() < 0.3:
                 key, times_ms = rng.choice(keys), (rng.choice([0, 1, 900]), rng.choice([1, 500]))
                 write = rng.choice(active).next(INCR_CAPPED, shard_of(key, SHARDS), now_ms, key, 1, *times_ms)
                 commands.append(spoil(rng, write) if rng.random() < 0.1 else write)
-            if level >= 5:
+            if cluster_version >= 5:
                 commands += [
                     spoil(rng, each) if rng.random() < 0.1 else each for each in journal_commands(rng, active, now_ms)
                 ]
@@ -408,22 +408,22 @@ def digest(seed: int, entries: int = 150) -> str:
     return running.hexdigest()
 
 
-def state_digest(seed: int, level: int = 0, entries: int = 150) -> str:
+def state_digest(seed: int, cluster_version: int = 0, entries: int = 150) -> str:
     """Return a digest of the rows that are left at the end, at a group's level.
 
     At level 0, a machine skips unknown commands.
     """
     running = hashlib.sha256()
     for make, stream in (
-        (new_kv, partial(kv_entries, level=level)),
+        (new_kv, partial(kv_entries, cluster_version=cluster_version)),
         (new_controllers, controller_entries),
         (new_coordinators, coordinator_entries),
     ):
         replica: Replica[Any] = make()
-        if level:
-            replica.machine.set_level(level)
+        if cluster_version:
+            replica.machine.set_cluster_version(cluster_version)
         for entry in stream(seed, entries):
-            replica.apply(entry, known_commands(replica.machine, entry) if level else None)
+            replica.apply(entry, known_commands(replica.machine, entry) if cluster_version else None)
         running.update(repr(sorted(replica.engine.rows.items())).encode())
     return running.hexdigest()
 

@@ -14,18 +14,18 @@ from tests.machines.support import ADDRESSES, Replica, addresses_of, config_comm
 from tests.wire import LOCATED
 
 
-def at_level_1() -> Replica[KvMachine]:
+def at_cluster_version_1() -> Replica[KvMachine]:
     """Return a replica of group 1 that knows a map of groups 1 and 2, and that group 3 has left."""
     groups = {gid: tuple(addresses_of(gid)) for gid in (1, 2, 3)}
     replica = kv_replica(config=ShardMap(1, (1,) * 10, groups))
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     del groups[3]
     assert replica.run_one(config_command(ShardMap(2, (1,) * 10, groups)))[0] == OK
     return replica
 
 
 def test_groups_that_have_moved_are_known_also_after_a_restart() -> None:
-    replica = at_level_1()
+    replica = at_cluster_version_1()
     assert replica.run_one([LOCATED, ["c:1", "c:2"], [[2, ["b:1"]], [3, ["b:3"]]]]) == [OK]
     again = KvMachine(1)
     again.load(replica.engine)
@@ -42,7 +42,7 @@ def test_groups_that_have_moved_are_known_also_after_a_restart() -> None:
 
 def test_coordinators_remember_the_controllers() -> None:
     replica = Replica(CoordinatorMachine())
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     assert replica.run_one([LOCATED, ADDRESSES, []]) == [OK]
     again = CoordinatorMachine()
     again.load(replica.engine)
@@ -54,5 +54,5 @@ def test_coordinators_remember_the_controllers() -> None:
     [["c:1", []], [[1], []], [["c:1"], None], [["c:1"], [[1]]], [["c:1"], [["1", []]]], [["c:1"], [[1, "b:1"]]]],
 )
 def test_malformed(fields: list[Any]) -> None:
-    for replica in (at_level_1(), Replica(CoordinatorMachine())):
+    for replica in (at_cluster_version_1(), Replica(CoordinatorMachine())):
         assert replica.run_one([LOCATED, *fields])[0] == BAD_REQUEST

@@ -13,7 +13,7 @@ PROGRAM = """\
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Delete, Put
 from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.machines.leveled import on
+from raftkv.machines.versioned import on
 from raftkv.protocol.parts import Part
 
 Put(*NO_SESSION, b"k", b"v", if_version=None)

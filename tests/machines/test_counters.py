@@ -49,7 +49,7 @@ class Counters(Group):
 
     def __init__(self, gid: int = 1) -> None:
         super().__init__(gid, 1, 2)
-        self.machine.set_level(Incr.since)
+        self.machine.set_cluster_version(Incr.since)
         self.timestamp_ms = 5_000
         self.client = Client(gid)
 
@@ -124,7 +124,7 @@ def test_the_refusal_of_a_large_value_keeps_the_session_small(group: Counters) -
 
 
 def test_a_ttl_applies_only_when_the_increment_creates_the_key(group: Counters) -> None:
-    group.machine.set_level(IncrExpiring.since)
+    group.machine.set_cluster_version(IncrExpiring.since)
     assert group.write(INCR_EXPIRING, KEY, 2, 100) == [0, 2, 1]
     group.tick(99)
     assert group.write(INCR_EXPIRING, KEY, -2, 500) == [0, 0, 2]
@@ -142,7 +142,7 @@ def test_a_ttl_applies_only_when_the_increment_creates_the_key(group: Counters) 
 
 
 def test_a_cap_sets_a_missing_ttl_shortens_a_longer_one_and_keeps_a_shorter_one(group: Counters) -> None:
-    group.machine.set_level(IncrCapped.since)
+    group.machine.set_cluster_version(IncrCapped.since)
     group.write(PUT, KEY, b"7", None)
     assert group.write(INCR_CAPPED, KEY, 1, 10, 500) == [0, 8, 2]
     assert group.get() == (b"8", 2, 500, 5_500)
@@ -160,7 +160,7 @@ def test_a_cap_sets_a_missing_ttl_shortens_a_longer_one_and_keeps_a_shorter_one(
 
 
 def test_overwrite_keeps_the_expiry_of_a_live_key_only(group: Counters) -> None:
-    group.machine.set_level(IncrExpiring.since)
+    group.machine.set_cluster_version(IncrExpiring.since)
     group.write(PUT_EXPIRING, KEY, b"a", None, 100, 0)
     assert group.write(OVERWRITE, KEY, b"x", 0, None) == [VERSION_MISMATCH, 1]
     assert group.write(OVERWRITE, KEY, b"x", None, b"") == [CAS_MISMATCH, b"a", 1]
@@ -250,7 +250,7 @@ def test_a_retry_gets_the_recorded_reply_after_a_snapshot(group: Counters) -> No
     commands, replies = answered(group)
     group.machine, group.engine = KvMachine(1), DictEngine(group.engine.rows)
     group.machine.load(group.engine)
-    group.machine.set_level(Incr.since)
+    group.machine.set_cluster_version(Incr.since)
     check_retries(group, commands, replies)
 
 
@@ -277,14 +277,14 @@ def test_a_retry_gets_the_recorded_reply_after_a_shard_move(group: Counters, dur
 
 
 @pytest.mark.parametrize("level", range(Incr.since))
-def test_a_group_below_level_2_refuses_it_and_records_nothing(group: Counters, level: int) -> None:
-    group.machine.set_level(level)
+def test_a_group_below_cluster_version_2_refuses_it_and_records_nothing(group: Counters, cluster_version: int) -> None:
+    group.machine.set_cluster_version(cluster_version)
     assert Incr in group.machine.above, "so the leader keeps it out of the log"
     command, rows = group.client.command(INCR, KEY, 1), dict(group.engine.rows)
     code, reason = group.run_one(command)
     assert code == BAD_REQUEST and "INCR requires cluster version 2" in reason
     assert group.engine.rows == rows
-    group.machine.set_level(Incr.since)
+    group.machine.set_cluster_version(Incr.since)
     assert group.run_one(command) == [0, 1, 1]
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.machines import sessions
 from raftkv.machines.machine import SessionedMachine
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.engine import Overlay, StorageEngine
 from raftkv.storage.memory import MemoryEngine
@@ -49,24 +49,24 @@ def reload(replica: Replica[Any], make: Any) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("role", STREAMS)
 @seeds(12, 0)
-def test_replicas_that_are_reloaded_around_a_new_level_stay_equal(role: str, seed: int) -> None:
+def test_replicas_that_are_reloaded_around_a_new_cluster_version_stay_equal(role: str, seed: int) -> None:
     """The level isn't the machine's own row: whoever loads the machine tells it."""
     make, stream = STREAMS[role]
     rng = random.Random(seed)
     steady, reloaded = make(), make()
-    level = 0
+    cluster_version = 0
     entries = kv_entries(seed, 300, PRESENT.highest) if role == "kv" else stream(seed, 300)
     for index, entry in enumerate(entries):
         if index == 150:
-            level = PRESENT.highest
-            steady.machine.set_level(level)
-            reloaded.machine.set_level(level)
+            cluster_version = PRESENT.highest
+            steady.machine.set_cluster_version(cluster_version)
+            reloaded.machine.set_cluster_version(cluster_version)
         commands = known_commands(steady.machine, entry)
         assert reloaded.apply(entry, commands) == steady.apply(entry, commands)
         assert reloaded.engine.rows == steady.engine.rows
         if rng.random() < 0.2:
             reload(reloaded, make)
-            reloaded.machine.set_level(level)
+            reloaded.machine.set_cluster_version(cluster_version)
 
 
 @pytest.mark.long

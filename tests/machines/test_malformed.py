@@ -18,7 +18,7 @@ from raftkv.machines.rules import refuse
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
+from raftkv.protocol.cluster_versions import PRESENT, VOTES_VERSION
 from raftkv.raft.entry import Entry, EntryKind
 from tests import wire as op
 from tests.machines.streams import junk, known_commands, spoil
@@ -185,20 +185,22 @@ def test_spoiled_commands_of_coordinators(seed: int) -> None:
 @pytest.mark.parametrize("command", good_txn_commands())
 def test_well_formed_transactions_are_accepted(command: list[Any]) -> None:
     """So their spoiled variants are refused only because of the change."""
-    assert all(refuse(REPLICA.decode(command), 10, level) is None for level in range(PRESENT.highest + 1))
+    assert all(
+        refuse(REPLICA.decode(command), 10, cluster_version) is None for cluster_version in range(PRESENT.highest + 1)
+    )
     assert kv_replica().run_one(command)[0] in (0, 5)
 
 
 @pytest.mark.parametrize("command", good_vote_commands())
-def test_commands_of_votes_need_level_2(command: list[Any]) -> None:
-    assert refuse(REPLICA.decode(command), 10, VOTES_LEVEL) is None
+def test_commands_of_votes_need_cluster_version_2(command: list[Any]) -> None:
+    assert refuse(REPLICA.decode(command), 10, VOTES_VERSION) is None
     replica = kv_replica()
     rows = dict(replica.engine.rows)
-    for level in range(VOTES_LEVEL):
-        replica.machine.set_level(level)
+    for cluster_version in range(VOTES_VERSION):
+        replica.machine.set_cluster_version(cluster_version)
         assert "requires cluster version 2" in replica.run_one(command)[1]
         assert replica.engine.rows == rows
-    replica.machine.set_level(VOTES_LEVEL)
+    replica.machine.set_cluster_version(VOTES_VERSION)
     assert replica.run_one(command)[0] == 0
 
 
@@ -208,7 +210,7 @@ def test_spoiled_commands_of_votes(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(150):
         replica = kv_replica()
-        replica.machine.set_level(VOTES_LEVEL)
+        replica.machine.set_cluster_version(VOTES_VERSION)
         for good in good_vote_commands():
             command = spoil(rng, good)
             if known_commands(replica.machine, replica.entry([command])):
@@ -232,7 +234,7 @@ def test_spoiled_commands_of_votes(seed: int) -> None:
 )
 def test_malformed_commands_of_votes(command: list[Any]) -> None:
     replica = kv_replica()
-    replica.machine.set_level(VOTES_LEVEL)
+    replica.machine.set_cluster_version(VOTES_VERSION)
     rows = dict(replica.engine.rows)
     assert replica.run_one(command)[0] == 8
     assert replica.engine.rows == rows

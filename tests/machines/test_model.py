@@ -11,7 +11,7 @@ from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.sessions import Session
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, read_key
 from tests.wire import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, INCR, PUT
 
@@ -118,7 +118,7 @@ def check_reads(replica: Replica[KvMachine], model: Model) -> None:
 def test_equal_to_the_model(seed: int) -> None:
     rng = random.Random(seed)
     replica, model = kv_replica(cache_weight=rng.choice([1, 8192])), Model()
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     clients = [Client(number) for number in range(4)]
     sent: list[list[Any]] = []
     for _ in range(60):
@@ -144,7 +144,7 @@ def test_the_model_forgets_what_the_rows_forget() -> None:
     """The rows keep exactly the replies that the model's clients have not acknowledged."""
     rng = random.Random(5)
     replica, model, client = kv_replica(), Model(), Client(1)
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     for _ in range(200):
         command = random_command(rng, client, model.get(b"1"), b"1")
         assert replica.run_one(command) == model.answer(command)

@@ -21,7 +21,9 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> DictEngine:
     return DictEngine({prefix + make_txid(ms, bytes(8)): prefix for prefix in PREFIXES for ms in range(6)})
 
 
-def one_pass(engine: DictEngine, level: int, horizon_ms: int = HORIZON_MS, *, keep: bool = False) -> list[str]:
+def one_pass(
+    engine: DictEngine, cluster_version: int, horizon_ms: int = HORIZON_MS, *, keep: bool = False
+) -> list[str]:
     """Sweep until nothing is pending. Return the rows that each sweep examined, as prefix and time."""
     examined: list[list[str]] = []
 
@@ -33,19 +35,19 @@ def one_pass(engine: DictEngine, level: int, horizon_ms: int = HORIZON_MS, *, ke
     while is_pending:
         examined.append([])
         view = Overlay(engine)
-        is_pending = sweeps.sweep(view, PREFIXES, horizon_ms, level, is_garbage)
+        is_pending = sweeps.sweep(view, PREFIXES, horizon_ms, cluster_version, is_garbage)
         engine.write(view.changes)
         assert is_pending == (OUTCOME_CURSOR_KEY in engine.rows)
     return [" ".join(rows) for rows in examined]
 
 
 @pytest.mark.parametrize("level", [0, 1])
-def test_below_level_2_all_rows_are_examined(engine: DictEngine, level: int) -> None:
-    assert one_pass(engine, level) == ["x0 x1 x2 x3", "x4 x5 y0 y1", "y2 y3 y4 y5"]
-    assert one_pass(engine, level) == ["x3 x4 x5 y3", "y4 y5"]
+def test_below_cluster_version_2_all_rows_are_examined(engine: DictEngine, cluster_version: int) -> None:
+    assert one_pass(engine, cluster_version) == ["x0 x1 x2 x3", "x4 x5 y0 y1", "y2 y3 y4 y5"]
+    assert one_pass(engine, cluster_version) == ["x3 x4 x5 y3", "y4 y5"]
 
 
-def test_at_level_2_young_rows_are_not_examined(engine: DictEngine) -> None:
+def test_at_cluster_version_2_young_rows_are_not_examined(engine: DictEngine) -> None:
     assert one_pass(engine, 2) == ["x0 x1 x2 y0", "y1 y2"]
     assert len(engine.rows) == 6
     assert one_pass(engine, 2) == [""]

@@ -40,9 +40,9 @@ A, B, C = (bytes([number]) * 32 for number in range(3))
 
 
 class Table(Controllers):
-    def __init__(self, level: int = UpdateUsers.since, *, init: bool = True) -> None:
+    def __init__(self, cluster_version: int = UpdateUsers.since, *, init: bool = True) -> None:
         super().__init__(init=init)
-        self.machine.set_level(level)
+        self.machine.set_cluster_version(cluster_version)
         self.users = self.machine.users
 
     def change(self, number: int, *fields: Any) -> Outcome:
@@ -72,9 +72,9 @@ def user_rows(replica: Replica[Any]) -> dict[bytes, bytes]:
     return {key: row for key, row in replica.engine.rows.items() if key.startswith(USER_PREFIX)}
 
 
-def copy_at(level: int = UpdateUsers.since, *, is_group: bool = True) -> Replica[Any]:
+def copy_at(cluster_version: int = UpdateUsers.since, *, is_group: bool = True) -> Replica[Any]:
     replica: Replica[Any] = Replica(KvMachine(1) if is_group else CoordinatorMachine())
-    replica.machine.set_level(level)
+    replica.machine.set_cluster_version(cluster_version)
     return replica
 
 
@@ -280,12 +280,12 @@ def test_a_copy_converges_from_any_number(is_group: bool) -> None:
 
 
 @pytest.mark.parametrize("level", range(UpdateUsers.since))
-def test_nothing_is_stored_below_the_users_level(level: int) -> None:
-    rng, table = random.Random(0), Table(level, init=False)
-    replicas = [table, copy_at(level), copy_at(level, is_group=False)]
+def test_nothing_is_stored_below_the_users_cluster_version(cluster_version: int) -> None:
+    rng, table = random.Random(0), Table(cluster_version, init=False)
+    replicas = [table, copy_at(cluster_version), copy_at(cluster_version, is_group=False)]
     results = [table.run_one([INIT_CLOSED, CLUSTER_ID, 10])]
     results += [copy.run_one([USERS, 0, 1, 2, 1, [["u", [A], {}, 1]], None]) for copy in replicas[1:]]
-    replicas.append(table := Table(level))
+    replicas.append(table := Table(cluster_version))
     results += [table.run_one(table.client.command(*random_change(rng), shard=-1)) for _ in range(50)]
     assert all(result[0] != 0 for result in results)
     assert not [key for each in replicas for key in each.engine.rows if key.startswith((USER_PREFIX, AUTH_KEY))]

@@ -91,12 +91,12 @@ class Network:
 class Groups:
     """The groups, `by_gid`. `holders` has the gid of the group that serves each shard, or keeps it `frozen`."""
 
-    def __init__(self, network: Network, level: int) -> None:
+    def __init__(self, network: Network, cluster_version: int) -> None:
         self._rng = network.rng
         self._hits = network.hits
         self.by_gid = {gid: Replica(KvMachine(gid)) for gid in GIDS}
         for group in self.by_gid.values():
-            group.machine.set_level(level)
+            group.machine.set_cluster_version(cluster_version)
         self.holders = [1, 1, 2, 2]
         self.frozen: set[int] = set()
         self._num = 0
@@ -125,9 +125,9 @@ class Groups:
     def restart(self, gid: int) -> None:
         """Rebuild a group's machine from its rows."""
         group = self.by_gid[gid]
-        level, group.machine = group.machine.level, KvMachine(gid)
+        cluster_version, group.machine = group.machine.cluster_version, KvMachine(gid)
         group.machine.load(group.engine)
-        group.machine.set_level(level)
+        group.machine.set_cluster_version(cluster_version)
 
     def backup(self, coordinators: Replica[CoordinatorMachine]) -> Lists:
         """Log a write barrier at every group, and return what a restore of that state would contain."""
@@ -137,7 +137,7 @@ class Groups:
             *(GroupFiles("shardkv", gid, 0, "", ()) for gid in GIDS),
             GroupFiles("coordinator", COORDINATORS, 0, "", ()),
         ]
-        manifest = Manifest("", coordinators.machine.level, 1, 0, 0, tuple(self.holders), tuple(copies))
+        manifest = Manifest("", coordinators.machine.cluster_version, 1, 0, 0, tuple(self.holders), tuple(copies))
         contents = Contents(manifest, [*(group.engine for group in self.by_gid.values()), coordinators.engine])
         return {key: [] for key in KEYS} | {pair.key: msgpack.unpackb(pair.value) for _, pair in contents.pairs()}
 

@@ -17,7 +17,7 @@ from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP, Result
 from raftkv.machines.shardkv.transactions.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
 from raftkv.machines.txids import txid_ms
-from raftkv.protocol.levels import VOTES_LEVEL
+from raftkv.protocol.cluster_versions import VOTES_VERSION
 from tests.machines.support import DictEngine, Replica, outcome_in
 from tests.machines.transaction_groups import COORDINATORS, GIDS, SHARDS, Groups, Network
 from tests.wire import (
@@ -264,7 +264,7 @@ class Leader:
         stale = Replica(CoordinatorMachine())
         stale.engine = DictEngine(self.log.engine.rows)
         stale.machine.load(stale.engine)
-        stale.machine.set_level(self.log.machine.level)
+        stale.machine.set_cluster_version(self.log.machine.cluster_version)
         self.log = stale
 
     def unanswered(self) -> list[Broadcast]:
@@ -318,7 +318,7 @@ class Leader:
 
     def is_for_votes_to_say(self, txid: bytes) -> bool:
         machine = self.log.machine
-        if machine.level < VOTES_LEVEL or machine.is_expired(txid):
+        if machine.cluster_version < VOTES_VERSION or machine.is_expired(txid):
             return False
         return self.record(txid) is None and not self._is_for_shards_to_say(txid)
 

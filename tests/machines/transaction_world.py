@@ -27,8 +27,8 @@ from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP
 from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid, txid_ms
+from raftkv.protocol.cluster_versions import VOTES_VERSION
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from tests.machines.support import Replica, cluster_time_command
@@ -86,12 +86,12 @@ class World:
         self.open: list[Txn] = []
         self.all: dict[bytes, Txn] = {}
         self.backups: list[Lists] = []
-        level = VOTES_LEVEL if rule == "votes" else 1
+        cluster_version = VOTES_VERSION if rule == "votes" else 1
         self._upgrade_ns = {"logged": STEPS + 1, "votes": 0, "upgrade": self.rng.randrange(STEPS // 2)}[rule]
         self._lost_ms = 0
-        self.groups = Groups(self.network, level)
+        self.groups = Groups(self.network, cluster_version)
         self.coordinators = Replica(CoordinatorMachine())
-        self.coordinators.machine.set_level(level)
+        self.coordinators.machine.set_cluster_version(cluster_version)
         self.leaders: list[Leader] = []
         self._set_time([*GIDS, COORDINATORS])
         self.take_over()
@@ -109,7 +109,7 @@ class World:
             self.retry: 5,
             self.groups.install: 1.5,
             self.tick: 0.5,
-            self.follow_level: 3,
+            self.follow_cluster_version: 3,
             self.forget: 0.5,
         }
         faults = {
@@ -151,14 +151,14 @@ class World:
             else:
                 self.groups.by_gid[gid].run_one(cluster_time_command(self.cluster_time_ms))
 
-    def follow_level(self) -> None:
+    def follow_cluster_version(self) -> None:
         """Once the cluster is at level 2, raise one group's level, and the coordinators' when all groups have it."""
         if self.time_ns < self._upgrade_ns:
             return
-        self.groups.by_gid[self.rng.choice(GIDS)].machine.set_level(VOTES_LEVEL)
-        if self.leader.all_vote and self.coordinators.machine.level < VOTES_LEVEL:
+        self.groups.by_gid[self.rng.choice(GIDS)].machine.set_cluster_version(VOTES_VERSION)
+        if self.leader.all_vote and self.coordinators.machine.cluster_version < VOTES_VERSION:
             self.hits["upgraded with prepared"] += any(self.groups.prepared())
-            self.coordinators.machine.set_level(VOTES_LEVEL)
+            self.coordinators.machine.set_cluster_version(VOTES_VERSION)
         self._any_leader().advance_safe_point()
 
     # ---- faults
@@ -198,7 +198,7 @@ class World:
         self._lost_ms = self.cluster_time_ms
         self.cluster_time_ms += 1_001
         self.coordinators = Replica(CoordinatorMachine())
-        self.coordinators.machine.set_level(1)
+        self.coordinators.machine.set_cluster_version(1)
         self._set_time([COORDINATORS])
         self.take_over()
 
@@ -379,7 +379,7 @@ class World:
         self.groups.install()
         if self.time_ns >= self._upgrade_ns:
             for group in self.groups.by_gid.values():
-                group.machine.set_level(VOTES_LEVEL)
+                group.machine.set_cluster_version(VOTES_VERSION)
         for _ in range(20):
             while self.network.messages:
                 self.time_ns += 1

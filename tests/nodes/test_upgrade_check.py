@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.daemons.controller.reconciler import Reconciler
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.node_records import Node, NodeState
 
 
@@ -27,4 +27,4 @@ def test_an_old_node_blocks_the_upgrade_unless_it_is_decommissioned(reported, li
     reconciler._machine.nodes.table.nodes = {} if listed is None else {node.id: node._replace(state=listed)}
     reconciler._reports = lambda: Reconciler._reports(reconciler)
     with pytest.raises(BadRequest, match="a:7000 runs release 0") if is_refused else nullcontext():
-        Reconciler.check_level(reconciler, PRESENT.level(6))
+        Reconciler.check_cluster_version(reconciler, PRESENT.cluster_version(6))

@@ -162,6 +162,6 @@ def test_the_limits_and_other_numbers() -> None:
 def test_the_example_bytes() -> None:
     sent, received = (bytes.fromhex(re.sub("#.*", "", part)) for part in block("Example").split("\n\n"))
     command = [PUT, 7, bytes(range(16)), 1, 1, 35007, b"foo", b"bar", None]
-    assert refuse(GROUP_COMMANDS.decode(msgpack.packb(command)), shards=10, level=0) is None
+    assert refuse(GROUP_COMMANDS.decode(msgpack.packb(command)), shards=10, cluster_version=0) is None
     assert sent == messages.encode_request(2, Verb.WRITE, [1, msgpack.packb(command)])
     assert received == messages.encode_reply(2, [0, 1])

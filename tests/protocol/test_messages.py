@@ -13,7 +13,7 @@ from raftkv.protocol import limits, messages
 from raftkv.protocol.errors import BadVersion, Malformed, NotLeader, WrongPeer
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.replies.config import Auth, ClusterVersion, ConfigReply, decode_config_reply
+from raftkv.protocol.replies.config import Auth, ClusterVersionFields, ConfigReply, decode_config_reply
 from raftkv.protocol.replies.losses import Loss, Losses
 from raftkv.protocol.replies.restores import Restore
 from tests.protocol.strategies import values
@@ -27,7 +27,7 @@ HELLO = Hello(
     purpose="peer",
     formed=True,
     peers=[0, 1, 2],
-    level=1,
+    cluster_version=1,
     highest=2,
     release="0.9.0",
 )
@@ -124,7 +124,7 @@ def test_short_and_long_hellos() -> None:
 
 def test_the_short_hello_of_the_manual_says_nothing_of_levels() -> None:
     hello = messages.decode_hello(body_of(messages.encode_hello(HELLO))[:11])
-    assert (hello.peers, hello.level, hello.highest, hello.release) == ([0, 1, 2], 0, 0, "0.1.0")
+    assert (hello.peers, hello.cluster_version, hello.highest, hello.release) == ([0, 1, 2], 0, 0, "0.1.0")
 
 
 def test_requests_and_replies_and_back() -> None:
@@ -176,7 +176,7 @@ def test_the_answer_to_a_config_may_have_later_fields() -> None:
         5,
         2,
         groups,
-        ClusterVersion(3, "0.9.0"),
+        ClusterVersionFields(3, "0.9.0"),
         ("c:1",),
         {4: ("g:1",)},
         losses,

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.client.admin.status import poll_status, responding
 from raftkv.daemons.monitoring.status import PUBLIC_STATUS
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.replies import status
 from raftkv.protocol.replies.status import AuthStatus, StatusReply
@@ -64,7 +64,10 @@ def test_replies_of_all_roles_match_their_types() -> None:
 
         stopped, running = rig.cluster.serving_groups
         writes = rig.part(dict.fromkeys(rig.keys(), b"v"))
-        rig.wait_until(lambda: rig.level_of(running) == rig.level_of(stopped) == PRESENT.highest, "cluster version")
+        rig.wait_until(
+            lambda: rig.cluster_version_of(running) == rig.cluster_version_of(stopped) == PRESENT.highest,
+            "cluster version",
+        )
         for process in stopped.processes:
             rig.crash(process)
         client.clerk.spawn(client.commit(client.txid(), writes))

@@ -187,9 +187,9 @@ def test_membership_round_trips_with_and_without_version_1_fields() -> None:
         Plan(70_000, 2),
     )  # fmt: skip
     assert Membership.decode(membership.encode()) == membership
-    of_level_0 = Membership((1, 2), (), ((1, b"a"),))
-    assert of_level_0.encode() == b"\x93\x92\x01\x02\x90\x91\x92\x01\xc4\x01a"
-    assert Membership.decode(of_level_0.encode()) == of_level_0
+    of_cluster_version_0 = Membership((1, 2), (), ((1, b"a"),))
+    assert of_cluster_version_0.encode() == b"\x93\x92\x01\x02\x90\x91\x92\x01\xc4\x01a"
+    assert Membership.decode(of_cluster_version_0.encode()) == of_cluster_version_0
 
 
 def test_plan_reports_snapshot_progress() -> None:

@@ -20,8 +20,8 @@ from raftkv.daemons.server.access.logins import Logins
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txids import make_txid
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.raft.messages import RequestVote
 from raftkv.redis.admission import admit
@@ -183,7 +183,7 @@ def _asked_by(job: Job) -> Any:
 
 @cache
 def _interpreter() -> Interpreter:
-    return Interpreter(MEMORY_BYTES_MAX, lambda level, text: None)
+    return Interpreter(MEMORY_BYTES_MAX, lambda cluster_version, text: None)
 
 
 class InlineWorker:
@@ -281,9 +281,9 @@ class FakeTransport(asyncio.Transport):
 class RedisRig:
     """A gateway on the leader of three. The peers acknowledge when `rig.commit_all` or `settle` says so."""
 
-    def __init__(self, mode: str, errors: str = "detailed", level: int = PRESENT.highest) -> None:
+    def __init__(self, mode: str, errors: str = "detailed", cluster_version: int = PRESENT.highest) -> None:
         self.rig = Rig(voters=3)
-        self._level = PRESENT.level(level)
+        self._cluster_version = PRESENT.cluster_version(cluster_version)
         self.holdings = Holdings()
         self.crashes: list[BaseException] = []
         self._mode = mode
@@ -292,7 +292,7 @@ class RedisRig:
     async def start(self) -> RedisRig:
         await self.rig.start()
         await self.rig.lead()
-        self.rig.replica.propose_level(self._level, lambda token, result: None, None)
+        self.rig.replica.propose_cluster_version(self._cluster_version, lambda token, result: None, None)
         await self.rig.commit_all()
         peers = {0: "a:1", 1: "a:2", 2: "a:3"}
         options = DaemonOptions(
@@ -358,10 +358,10 @@ def on_a_leader(
     script: Callable[[RedisRig], Awaitable[None]],
     mode: str = "plain",
     errors: str = "detailed",
-    level: int = PRESENT.highest,
+    cluster_version: int = PRESENT.highest,
 ) -> None:
     """Run `script` in virtual time. `mode` is that of `--redis-mode`, and `errors` that of `--redis-errors`."""
-    rig = RedisRig(mode, errors, level)
+    rig = RedisRig(mode, errors, cluster_version)
 
     async def run() -> None:
         await script(await rig.start())

@@ -10,9 +10,9 @@ import pytest
 
 from raftkv.machines.commands.keys import WriteRun
 from raftkv.machines.commands.transactions import TxnCommit
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, Locked, OutcomeUnknown
-from raftkv.protocol.levels import FLOOR, PRESENT
 from raftkv.protocol.limits import TXN_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.redis.connection import QUEUE_MAX
 from raftkv.redis.execution.queues import BATCH_WEIGHT_MAX
@@ -23,7 +23,7 @@ from raftkv.sim.scenario import load
 from tests.redis.rig import RedisRig, decoded, many, on_a_leader
 from tests.redis.simulated import GatewayRig
 
-LEVELS = pytest.mark.parametrize("level", [FLOOR.number, PRESENT.highest])
+CLUSTER_VERSIONS = pytest.mark.parametrize("level", [FLOOR.number, PRESENT.highest])
 SKIPPED = "TRYAGAIN the command was not executed, because an earlier command of its pipeline failed"
 
 
@@ -40,10 +40,10 @@ def logged(rig: RedisRig) -> list[Any]:
     return commands
 
 
-@LEVELS
+@CLUSTER_VERSIONS
 @pytest.mark.parametrize("write", ["SET {} 1", "MSET {} 1", "INCR {}", "APPEND {} 1", "SETNX {} 1"])
 @pytest.mark.parametrize("count", [1, BULK_COMMANDS_MIN])
-def test_no_write_overtakes_one_that_waits_for_a_lock(level: int, write: str, count: int) -> None:
+def test_no_write_overtakes_one_that_waits_for_a_lock(cluster_version: int, write: str, count: int) -> None:
     later = [f"later{number}" for number in range(count)]
 
     async def script(rig: RedisRig) -> None:
@@ -53,7 +53,7 @@ def test_no_write_overtakes_one_that_waits_for_a_lock(level: int, write: str, co
         assert len(rig.remote.waiting) == 1
         assert await rig.call(["EXISTS", *later]) == [0]
 
-    on_a_leader(script, level=level)
+    on_a_leader(script, cluster_version=cluster_version)
 
 
 @pytest.mark.parametrize(("level", "kind"), [(FLOOR.number, TxnCommit), (PRESENT.highest, WriteRun)])
@@ -66,14 +66,16 @@ def test_no_write_overtakes_one_that_waits_for_a_lock(level: int, write: str, co
         (["APPEND old 1", "EXPIRE old 0", "INCR b"], [2, 1, 1], [None, b"1", None]),
     ],
 )
-def test_a_run_is_one_log_command(level: int, kind: type, commands: list[str], replies: Any, values: Any) -> None:
+def test_a_run_is_one_log_command(
+    cluster_version: int, kind: type, commands: list[str], replies: Any, values: Any
+) -> None:
     async def script(rig: RedisRig) -> None:
         await rig.call("SET old 7")
         log = logged(rig)
         assert await rig.call(*commands, "MGET a b old") == [*replies, values]
         assert list(map(type, log)) == [kind]
 
-    on_a_leader(script, level=level)
+    on_a_leader(script, cluster_version=cluster_version)
 
 
 def test_a_run_logs_edits_instead_of_whole_values() -> None:
@@ -106,9 +108,9 @@ def test_runs_on_the_same_keys_share_a_commit_instead_of_conflicting() -> None:
     on_a_leader(script)
 
 
-@LEVELS
+@CLUSTER_VERSIONS
 @pytest.mark.long
-def test_runs_that_are_too_large_together_are_logged_apart(level: int) -> None:
+def test_runs_that_are_too_large_together_are_logged_apart(cluster_version: int) -> None:
     """An entry that no message can hold would stop the group."""
 
     async def script(rig: RedisRig) -> None:
@@ -119,11 +121,11 @@ def test_runs_that_are_too_large_together_are_logged_apart(level: int) -> None:
         assert sorted(decoded(each.sent) for each in transports) == [[n + 1, VALUE_BYTES_MAX] for n in range(count)]
         assert max(len(command.encode()) for command in log) < TXN_BYTES_MAX
 
-    on_a_leader(script, level=level)
+    on_a_leader(script, cluster_version=cluster_version)
 
 
-@LEVELS
-def test_a_rejected_run_is_dropped_once_its_client_has_gone(level: int) -> None:
+@CLUSTER_VERSIONS
+def test_a_rejected_run_is_dropped_once_its_client_has_gone(cluster_version: int) -> None:
     """The client may have resent the run on another connection, and written newer values since."""
 
     async def script(rig: RedisRig) -> None:
@@ -135,7 +137,7 @@ def test_a_rejected_run_is_dropped_once_its_client_has_gone(level: int) -> None:
         await rig.settle()
         assert await rig.call("GET a") == [b"new"]
 
-    on_a_leader(script, level=level)
+    on_a_leader(script, cluster_version=cluster_version)
 
 
 def test_a_log_entry_has_no_more_writes_than_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,9 +214,9 @@ def test_queued_scripts_do_not_overtake_a_failed_one() -> None:
 
 
 @pytest.mark.long
-@LEVELS
-def test_a_pipeline_spans_groups_without_coordinators(level: int) -> None:
-    with GatewayRig(coordinators=0, level=level) as rig:
+@CLUSTER_VERSIONS
+def test_a_pipeline_spans_groups_without_coordinators(cluster_version: int) -> None:
+    with GatewayRig(coordinators=0, cluster_version=cluster_version) as rig:
         keys = [key for pair in zip(rig.keys_of(2, 10), rig.keys_of(1, 10), strict=True) for key in pair]
         for command, reply in (("SET {} 1", b"OK"), ("INCR {}", 2), ("DEL {}", 1), ("RPUSH {} a", 1), ("LLEN {}", 1)):
             assert rig.call(*map(command.format, keys)) == [reply] * len(keys)

@@ -16,7 +16,7 @@ from raftkv.client.txn.attempts import OPTIMISTIC_MAX
 from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.users import READ, SCRIPT, WRITE, Mode
 from raftkv.redis.execution.guesses import Guesses
 from raftkv.redis.execution.jobs import ExecJob, WorkerJob
@@ -138,7 +138,7 @@ class Interference:
 
 @pytest.fixture
 def rig() -> Iterator[ContentionRig]:
-    with ContentionRig(level=FLOOR.number) as made:
+    with ContentionRig(cluster_version=FLOOR.number) as made:
         yield made
 
 

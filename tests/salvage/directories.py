@@ -16,7 +16,7 @@ import msgpack
 from raftkv.daemons.replica.applying import Applier
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.membership import NOBODY, Membership
@@ -43,14 +43,14 @@ _SERIAL = itertools.count(1)
 class Log:
     """The log of a group of three."""
 
-    def __init__(self, gid: int, role: str = "shardkv", *, level: int = 2) -> None:
+    def __init__(self, gid: int, role: str = "shardkv", *, cluster_version: int = 2) -> None:
         self.gid, self.role, self.term = gid, role, 1
         self.bootstrap = next(_SERIAL)
         self.entries: list[Entry] = []
         self.members = Membership((0, 1, 2), (), tuple((number, self.store_id(number)) for number in range(3)))
         self._append(EntryKind.NOOP, b"")
-        if level:
-            self._append(*raised(level))
+        if cluster_version:
+            self._append(*raised(cluster_version))
 
     def store_id(self, number: int) -> bytes:
         return self.bootstrap.to_bytes(8) + number.to_bytes(8)
@@ -91,7 +91,9 @@ class Directories:
         for number in numbers:
             replica_id, given = (number, NOBODY) if number < 3 else (2, number)
             store = store_id or log.store_id(number)
-            identity = Identity(log.role, log.gid, replica_id, (0, 1, 2), cluster_id, store, PRESENT.level(2), given)
+            identity = Identity(
+                log.role, log.gid, replica_id, (0, 1, 2), cluster_id, store, PRESENT.cluster_version(2), given
+            )
             self.paths.append(f"data/{len(self.paths)}")
             asyncio.run(self._write(self.paths[-1], identity, log, compacted))
         return self.paths[-len(numbers) :]
@@ -144,8 +146,8 @@ def holders(findings: Findings) -> list[tuple[str, int]]:
 # ---- entries
 
 
-def raised(level: int) -> tuple[EntryKind, bytes]:
-    return EntryKind.LEVEL, PRESENT.level(level).encode()
+def raised(cluster_version: int) -> tuple[EntryKind, bytes]:
+    return EntryKind.CLUSTER_VERSION, PRESENT.cluster_version(cluster_version).encode()
 
 
 def config(num: int, *owners: int, given_up_ms: int = 0, also: Sequence[int] = ()) -> list[Any]:

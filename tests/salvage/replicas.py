@@ -28,7 +28,7 @@ from raftkv.machines.shardkv.keys import clearing
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.raft.actions import HardState
 from raftkv.salvage.survivors import machine_of
 from raftkv.storage.disk import OsDisk
@@ -67,14 +67,14 @@ class Replica:
     """Member 0 of the group of `log`, in `path`. If it `has_ranges`, it pins its engine after every 25 entries."""
 
     def __init__(self, path: Path, log: Log, has_ranges: bool = False) -> None:
-        self.has_ranges, self.level = has_ranges, PRESENT.level(3 if has_ranges else 2)
+        self.has_ranges, self.cluster_version = has_ranges, PRESENT.cluster_version(3 if has_ranges else 2)
         self.path, self.log, self.engine = path, log, path / "engine" / "1"
         self.machine: Any = machine_of(self.identity(0))
         self.model: Model = {}
 
     def identity(self, number: int) -> Identity:
         log = self.log
-        return Identity(log.role, log.gid, number, (0, 1, 2), CLUSTER_ID, log.store_id(number), self.level)
+        return Identity(log.role, log.gid, number, (0, 1, 2), CLUSTER_ID, log.store_id(number), self.cluster_version)
 
     def run(self, commands: Iterable[list[Any]], *, compacts: bool = True, kept: int = 0) -> None:
         """Log and apply `commands`, and flush them into one table."""
@@ -176,7 +176,7 @@ def joined(folder: Path, has_ranges: bool = False) -> Replica:
     """Make the directories `controller` and `replica`, whose group serves all shards."""
     controller = Replica(folder / "controller", controllers())
     controller.run([Client(1).command(*join(1), shard=-1)])
-    return Replica(folder / "replica", Log(1, level=3 if has_ranges else 2).then(config(1, 1, 1)), has_ranges)
+    return Replica(folder / "replica", Log(1, cluster_version=3 if has_ranges else 2).then(config(1, 1, 1)), has_ranges)
 
 
 def make(folder: Path, seed: int, has_ranges: bool = False) -> Model:

@@ -16,7 +16,7 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.daemons.replica.applying import Applier
 from raftkv.machines.rows import CLUSTER_TIME_KEY, CONFIG_NUM_KEY, META_END, META_PREFIX, config_key
 from raftkv.machines.shardkv.machine import KvMachine
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.storage.store import APPLIED_KEY, MEMBERSHIP_KEY
 from raftkv.storage.wal.format import BLOCK_BYTES, decode_segment_header
 from tests.salvage import on_disk
@@ -205,8 +205,10 @@ def test_an_identity_with_a_valid_checksum_may_be_unusable(data: Path, whole: di
     ]
 
 
-def later_level(directory: Path) -> None:
-    (directory / "identity").write_bytes(replace(identity_of(directory), level=Level(99, "9.0.0")).encode())
+def later_cluster_version(directory: Path) -> None:
+    (directory / "identity").write_bytes(
+        replace(identity_of(directory), cluster_version=ClusterVersion(99, "9.0.0")).encode()
+    )
 
 
 def later_identity(directory: Path) -> None:
@@ -220,7 +222,7 @@ def later_log(directory: Path) -> None:
     path.write_bytes(header + path.read_bytes()[len(header) :])
 
 
-@pytest.mark.parametrize("change", [later_level, later_identity, later_log])
+@pytest.mark.parametrize("change", [later_cluster_version, later_identity, later_log])
 def test_a_directory_of_a_later_release_is_refused(data: Path, change: Callable) -> None:
     change(data / "shardkv-1-0")
     with (

@@ -39,8 +39,8 @@ NEW = FIRST_GIVEN
 FLOOR_MS = 1 << 40
 
 
-def serving(level: int = 2) -> Log:
-    return Log(1, level=level).then(config(1, 1, 1), put(A, b"1"))
+def serving(cluster_version: int = 2) -> Log:
+    return Log(1, cluster_version=cluster_version).then(config(1, 1, 1), put(A, b"1"))
 
 
 def members(log: Log, voters: tuple[int, ...], learners: tuple[int, ...] = ()) -> tuple[EntryKind, bytes]:
@@ -154,7 +154,7 @@ def test_commands_behind_a_write_barrier_have_no_effect(is_released: bool) -> No
 def test_the_cluster_version_rises_within_the_tail() -> None:
     client = Client(0, shards=2)
     findings = salvage(serving(0).then(client.command(op.INCR, A, 10), raised(2), client.command(op.INCR, A, 100)))
-    assert (pairs(findings), findings.manifest.level) == ({A: b"101"}, 2)
+    assert (pairs(findings), findings.manifest.cluster_version) == ({A: b"101"}, 2)
 
 
 def restoring() -> Log:

@@ -24,14 +24,14 @@ BOTH = {A, B}
 
 
 def coordinators(*commands: Any) -> Log:
-    return Log(1, "coordinator", level=1).then(*commands)
+    return Log(1, "coordinator", cluster_version=1).then(*commands)
 
 
-def examined(level: int, one: str, two: str | None, decisions: list[Any] | None, stale: str) -> Findings:
+def examined(cluster_version: int, one: str, two: str | None, decisions: list[Any] | None, stale: str) -> Findings:
     """`stale` has 1, 2 or c for each group of which a single directory survives. None stands for no directory."""
-    logs = {"1": group(0, level, one)}
+    logs = {"1": group(0, cluster_version, one)}
     if two is not None:
-        logs["2"] = group(1, level, two)
+        logs["2"] = group(1, cluster_version, two)
     if decisions is not None:
         logs["c"] = coordinators(*decisions)
     return salvage(*(log for name, log in logs.items() if name not in stale), stale=[logs[name] for name in stale])
@@ -78,8 +78,8 @@ def test_vote_of_a_shard_with_only_a_range_counts(other_voted: bool, verdict: st
     def vote(shard: int, writes: list[Any]) -> list[Any]:
         return [op.TXN_VOTE, TXID, 1, 1, [0, 1], [[shard, [], writes, [[b"", b"", None, 0]]]]]
 
-    one = Log(1, level=3).then(config(1, 1, 2), vote(0, [[A, b"new"]]))
-    two = Log(2, level=3).then(config(1, 1, 2), *[vote(1, [])] * other_voted)
+    one = Log(1, cluster_version=3).then(config(1, 1, 2), vote(0, [[A, b"new"]]))
+    two = Log(2, cluster_version=3).then(config(1, 1, 2), *[vote(1, [])] * other_voted)
     check(salvage(one, two), verdict, keys, False)
 
 

@@ -20,13 +20,13 @@ from tests.machines.support import Client
 INSIDE = KEYS[4]
 
 
-def damage(group, row_key, level=3):
+def damage(group, row_key, cluster_version=3):
     """Lose a row, and continue with the machine that a salvage uses. Return a test for keys that are reported lost."""
     holes, shard = Holes(), group.machine.shards.serving[SHARD]
     holes.add(*only(row_key(shard)))
     group.engine.write({row_key(shard): None})
     group.machine = UncertainMachine(1, group.engine, holes, False)
-    group.machine.set_level(level)
+    group.machine.set_cluster_version(cluster_version)
     return lambda key: locate(shard, key) in holes
 
 
@@ -69,14 +69,14 @@ def test_uncertain_slice_neither_keeps_nor_silently_deletes_a_key(lost, rows_max
 
 def test_a_run_that_depends_on_a_lost_key_makes_all_its_keys_uncertain():
     group = Scanning()
-    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]), level=6)
+    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]), cluster_version=6)
     group.run_one([op.WRITE_RUN, [[SHARD, key, 0, STORE, b"v", 0, 0] for key in (NEW, KEYS[1])]])
     assert is_lost(NEW) and not is_lost(KEYS[0])
 
 
 def test_a_run_that_compares_uncertain_versions_is_reported():
     group = Scanning()
-    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]), level=6)
+    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]), cluster_version=6)
     group.run_one([op.WRITE_RUN, [[SHARD, KEYS[1], 0, STORE, b"v", 0, 0]]])  # the shard's revision is now uncertain
     group.run_one([op.WRITE_RUN, [[SHARD, KEYS[2], None, STORE, b"v", 0, 0]]])
     group.run_one([op.WRITE_RUN, [[SHARD, KEYS[3], 99, STORE, b"v", 0, 0]]])
@@ -91,10 +91,10 @@ def test_the_replay_knows_the_keys_of_every_session_command():
 @pytest.mark.parametrize("is_rule_applied", [False, True])
 def test_blind_write_of_a_retained_key_is_salvaged(is_rule_applied):
     group = Scanning()
-    group.machine.set_level(5)
+    group.machine.set_cluster_version(5)
     retain = Client(7).command(op.RETAIN, b"", 1_000, False, shard=SHARD)
     group.run(*[retain] * is_rule_applied)
-    damage(group, lambda shard: locate(shard, INSIDE), level=5)
+    damage(group, lambda shard: locate(shard, INSIDE), cluster_version=5)
     group.run(retain, [op.TRIM, SHARD, b"", 10**9])
     group.put(INSIDE)
     group.engine.write(asyncio.run(group.machine.settle()).changes)

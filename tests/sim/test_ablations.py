@@ -22,12 +22,12 @@ from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
 from tests.sim.auth_ablations import AUTH_ABLATIONS
 from tests.sim.backup_ablations import BACKUP_ABLATIONS
+from tests.sim.cluster_version_ablations import CLUSTER_VERSION_ABLATIONS
 from tests.sim.cold_ablations import COLD_ABLATIONS
 from tests.sim.coordinator_ablations import COORDINATOR_ABLATIONS
 from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
-from tests.sim.level_ablations import LEVEL_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
 from tests.sim.multi_get_ablations import MULTI_GET_ABLATIONS
@@ -47,7 +47,7 @@ ABLATIONS = (
     | MOVE_ABLATIONS
     | TXN_ABLATIONS
     | EXPIRY_ABLATIONS
-    | LEVEL_ABLATIONS
+    | CLUSTER_VERSION_ABLATIONS
     | MEMBER_ABLATIONS
     | REDIS_ABLATIONS
     | BACKUP_ABLATIONS

@@ -6,7 +6,7 @@ import asyncio
 import random
 from dataclasses import dataclass, field
 
-from raftkv.protocol.levels import Release
+from raftkv.protocol.cluster_versions import Release
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Membership

@@ -8,7 +8,7 @@ import zlib
 import pytest
 
 from raftkv.raft.actions import HardState
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.membership import Membership
 from raftkv.storage.boot import Applied
 from raftkv.storage.checkpoint import Manifest, Part
@@ -104,8 +104,8 @@ def test_an_identity() -> None:
     assert Identity.decode("identity", encoded) == identity
 
 
-def test_an_identity_at_a_level() -> None:
-    identity = Identity("shardkv", 100, 1, (1, 2, 3), b"c" * 4, b"s" * 4, Level(1, "0.2.0"))
+def test_an_identity_at_a_cluster_version() -> None:
+    identity = Identity("shardkv", 100, 1, (1, 2, 3), b"c" * 4, b"s" * 4, ClusterVersion(1, "0.2.0"))
     encoded = identity.encode()
     assert encoded.hex() == "61f651729a02a773686172646b76640193010203c40463636363c4047373737301a5302e322e30ff"
     assert Identity.decode("identity", encoded) == identity
@@ -142,7 +142,7 @@ def test_the_stores_own_rows() -> None:
         b"\x00applied": bytes.fromhex("0100000000000000090000000000000004000000000000004d"),
         b"\x00membership": MEMBERSHIP.encode(),
     }
-    store.meta_changes(changes, 10, 4, 78, level=Level(1, "0.2.0"))
+    store.meta_changes(changes, 10, 4, 78, cluster_version=ClusterVersion(1, "0.2.0"))
     assert changes[b"\x00level"] == bytes.fromhex("9201a5302e322e30")
     store.engine.write(changes)
     assert store.applied == Applied(10, 4, 78) and store.engine_membership == MEMBERSHIP

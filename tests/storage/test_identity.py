@@ -8,17 +8,17 @@ from dataclasses import replace
 import msgpack
 import pytest
 
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.storage.identity import Identity
 from tests.storage.store_helpers import Machine, opened
 
 
 @pytest.mark.parametrize("level", range(PRESENT.highest + 1))
-def test_the_field_is_appended_only_while_it_is_set(level: int) -> None:
-    without = Identity("shardkv", 1, 0, (0, 1), b"c" * 16, b"s" * 16, PRESENT.level(level))
+def test_the_field_is_appended_only_while_it_is_set(cluster_version: int) -> None:
+    without = Identity("shardkv", 1, 0, (0, 1), b"c" * 16, b"s" * 16, PRESENT.cluster_version(cluster_version))
     required = replace(without, requires_key=True)
     fields = msgpack.unpackb(without.encode()[4:])
-    assert len(fields) == (10 if level else 7)
+    assert len(fields) == (10 if cluster_version else 7)
     assert msgpack.unpackb(required.encode()[4:]) == [*fields, True]
     assert [Identity.decode("identity", each.encode()) for each in (without, required)] == [without, required]
 
@@ -31,7 +31,7 @@ def test_the_field_survives_other_changes_and_a_restart() -> None:
         for is_required in (True, False):
             store.require_key(is_required)
             store.set_cluster_id(b"c" * 16)
-            store.expect_level(PRESENT.level(PRESENT.highest))
+            store.expect_cluster_version(PRESENT.cluster_version(PRESENT.highest))
             store.close()
             store = opened(machine, PRESENT)
             assert store.identity.requires_key == is_required

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.protocol.levels import GROUND
+from raftkv.protocol.cluster_versions import GROUND
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import FIRST_GIVEN, Membership

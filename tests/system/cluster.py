@@ -18,7 +18,7 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Any
 
-from raftkv.cli.ctl.shards.migration_wait import wait_for_level
+from raftkv.cli.ctl.shards.migration_wait import wait_for_cluster_version
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.blocking.clients import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
@@ -205,13 +205,15 @@ class Cluster:
                 admin.join({gid: [p.address for p in group] for gid, group in self.groups.items()})
             self.wait_serving()
             self.wait_registered()
-            asyncio.run(self._wait_for_level())
+            asyncio.run(self._wait_for_cluster_version())
         return self
 
-    async def _wait_for_level(self) -> None:
+    async def _wait_for_cluster_version(self) -> None:
         """As `raftkv-ctl Join` does."""
         async with Controllers(self.controller_addresses, ssl=self.ssl) as client:
-            await wait_for_level(client, self.controller_addresses, [p.address for p in self.processes], HANG_S)
+            await wait_for_cluster_version(
+                client, self.controller_addresses, [p.address for p in self.processes], HANG_S
+            )
 
     def wait_registered(self, timeout_s: float = HANG_S) -> None:
         """Until the controllers know of the coordinators."""

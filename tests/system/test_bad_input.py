@@ -18,6 +18,7 @@ import msgpack
 import pytest
 
 from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import (
     BadRequest,
     HandshakeRefused,
@@ -26,7 +27,6 @@ from raftkv.protocol.errors import (
     WrongCluster,
     WrongPeer,
 )
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import FRAME_BYTES_MAX
 from raftkv.protocol.messages import (
     KIND_REFUSED,

@@ -25,8 +25,8 @@ from raftkv.cli.tools.local.state import load
 from raftkv.client.admin.inspection import find_groups, inspect
 from raftkv.client.admin.status import read_status
 from raftkv.client.settings import local_data_dir
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import Denied, NotLeader, RaftKVError
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.local_paths import check_local
 from raftkv.protocol.requests.inspection import InspectEvents, InspectSlow

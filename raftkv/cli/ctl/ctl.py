@@ -160,7 +160,7 @@ async def _finish(
     to group 2`. `also` are further shards to wait for, and `joined` the addresses of new groups.
     """
     if not call.options.get("no_wait"):
-        from raftkv.cli.ctl.shards.migration_wait import wait_for_change, wait_for_level
+        from raftkv.cli.ctl.shards.migration_wait import wait_for_change, wait_for_cluster_version
 
         client = session.controllers(call.options)
         session.config_made = None if unchanged else config_num
@@ -168,7 +168,9 @@ async def _finish(
         timeout_s = session.timeout_s(call.options)
         try:
             await wait_for_change(client, str(call), config_num, outcome, timeout_s, shard, also)
-            if joined and (behind := await wait_for_level(client, session.settings.controllers, joined, timeout_s)):
+            if joined and (
+                behind := await wait_for_cluster_version(client, session.settings.controllers, joined, timeout_s)
+            ):
                 note(f"{session.settings.program}: {behind}")
         except Exception:
             session.config_made = None

@@ -113,11 +113,13 @@ def _too_old(answer: StatusReply, controller: StatusReply | None) -> str | None:
     """Return why a replica's release doesn't support the cluster version that `controller` reports; None if it does."""
     if controller is None:
         return None
-    level = controller["level"]
-    if len(answer["levels"]) > level:
+    cluster_version = controller["level"]
+    if len(answer["levels"]) > cluster_version:
         return None
-    needed = controller["levels"][level]
-    return f"it runs release {answer['version']}, but cluster version {level} requires release {needed} or later"
+    needed = controller["levels"][cluster_version]
+    return (
+        f"it runs release {answer['version']}, but cluster version {cluster_version} requires release {needed} or later"
+    )
 
 
 def _mismatch(gid: int, answer: StatusReply, cluster_id: str) -> str | None:

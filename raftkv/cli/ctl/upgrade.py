@@ -17,12 +17,12 @@ from raftkv.cli.output.progress import progress
 from raftkv.cli.output.results import ClusterReleases, Done, Result, count
 from raftkv.client.admin.members import POLLS_MAX
 from raftkv.client.admin.upgrade import REFUSES, Releases, releases
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
     from raftkv.client.admin.controllers import Controllers
-    from raftkv.raft.level import Level
+    from raftkv.raft.cluster_version import ClusterVersion
 
 POLL_S = 0.2
 CONTINUES = "the groups follow automatically: `raftkv-ctl Upgrade` shows their progress"
@@ -32,12 +32,12 @@ async def preview(session: Session, controllers: Sequence[str], options: Mapping
     """Return the release of each daemon, what an upgrade would change, and why it would be refused."""
     client = session.controllers(options)
     found = await releases(client, controllers, POLLS_MAX)
-    level = _target(found)
-    refusals = found.refusals(level) if found.ordered < level.number else []
+    cluster_version = _target(found)
+    refusals = found.refusals(cluster_version) if found.ordered < cluster_version.number else []
     return ClusterReleases(found, refusals, consequences(found))
 
 
-def _target(found: Releases) -> Level:
+def _target(found: Releases) -> ClusterVersion:
     """Return the version to raise the cluster to. Below the floor, that must not wait for a rolling upgrade to end."""
     return FLOOR if found.ordered < FLOOR.number else found.highest
 
@@ -50,7 +50,7 @@ def consequences(found: Releases) -> str:
     highest = _target(found)
     if found.ordered < highest.number:
         return (
-            f"from level {found.level} to {highest.number}: releases before {highest.release} can't open the data "
+            f"from level {found.cluster_version} to {highest.number}: releases before {highest.release} can't open the data "
             "afterwards, and there is no way back"
         )
     if behind := found.behind(highest):
@@ -76,27 +76,29 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
     """
     client = session.controllers(options)
     expected = await preview(session, controllers, options)
-    level = _target(expected.found)
+    cluster_version = _target(expected.found)
     if expected.refusals:
         raise LocalFailure(f"Upgrade: {'; '.join(expected.refusals)}; then run the command again. Nothing was changed")
     note(f"{session.settings.program}: {without_jargon(expected.consequences)}")
-    if expected.found.behind(level):
+    if expected.found.behind(cluster_version):
         session.interrupt_advice = (
-            f"the controllers have reached cluster version {level.number} or may soon, after which rollback is "
+            f"the controllers have reached cluster version {cluster_version.number} or may soon, after which rollback is "
             f"impossible; {CONTINUES}"
         )
         try:
-            await client.raise_level(level.number)
+            await client.raise_level(cluster_version.number)
             if not options.get("no_wait"):
-                await _wait(client, controllers, level, session.timeout_s(options))
+                await _wait(client, controllers, cluster_version, session.timeout_s(options))
         except Exception:
             session.interrupt_advice = None
             raise
         session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
-    return Done({"level": level.number})
+    return Done({"level": cluster_version.number})
 
 
-async def _wait(client: Controllers, controllers: Sequence[str], level: Level, timeout_s: float) -> None:
+async def _wait(
+    client: Controllers, controllers: Sequence[str], cluster_version: ClusterVersion, timeout_s: float
+) -> None:
     """Wait until every daemon has reached `level`. Raises LocalFailure after `timeout_s` without progress.
 
     An unresponsive daemon is skipped if another replica of its group has reached that version.
@@ -106,7 +108,7 @@ async def _wait(client: Controllers, controllers: Sequence[str], level: Level, t
     with progress("Upgrade", None) as show:
         while True:
             found = await releases(client, controllers)
-            behind = found.behind(level)
+            behind = found.behind(cluster_version)
             reason = next((daemon.waits_for for daemon in behind if daemon.waits_for), "")
             show(len(found.daemons) - len(behind), reason)
             if not behind:
@@ -118,7 +120,7 @@ async def _wait(client: Controllers, controllers: Sequence[str], level: Level, t
                 deadline_s, before = loop.time() + timeout_s, len(behind)
             elif loop.time() > deadline_s:
                 raise LocalFailure(
-                    f"Upgrade: the controllers have reached cluster version {level.number}; still behind: "
+                    f"Upgrade: the controllers have reached cluster version {cluster_version.number}; still behind: "
                     f"{count(len(behind), 'daemon')} of {len(found.daemons)}, including {behind[0]}: "
                     f"{reason or 'no response'}; {CONTINUES}",
                     ExitCode.UNAVAILABLE,

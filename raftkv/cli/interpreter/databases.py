@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.command_table import Call

@@ -29,7 +29,7 @@ from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.values import Collection, ExpiringValue, Value
 from raftkv.machines.collections.operations import HASH, SET, SORTED_SET, STREAM
-from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.redis.execution.databases import PREFIXES
 
 if TYPE_CHECKING:

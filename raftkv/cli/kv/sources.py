@@ -31,7 +31,7 @@ from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import count
-from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.protocol.limits import TXN_KEYS_MAX
 
 if TYPE_CHECKING:

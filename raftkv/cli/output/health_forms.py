@@ -197,7 +197,7 @@ HEALTH = Forms(
 
 def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
     return {
-        "level": result.found.level,
+        "level": result.found.cluster_version,
         "highest_level": result.found.highest.number,
         "refusals": list(result.refusals),
         "daemons": [
@@ -205,8 +205,8 @@ def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
                 "replica": daemon.replica_name,
                 "addr": daemon.address,
                 "release": daemon.release,
-                "level": daemon.level if daemon.release else None,
-                "highest_level": len(daemon.levels) - 1 if daemon.release else None,
+                "level": daemon.cluster_version if daemon.release else None,
+                "highest_level": len(daemon.cluster_versions) - 1 if daemon.release else None,
             }
             for daemon in result.found.daemons
         ],
@@ -218,7 +218,13 @@ def _release_lines(result: ClusterReleases, is_terminal: bool = False) -> list[s
     versions = ("CLUSTER VERSION", "SUPPORTS UP TO") if is_terminal else ("LEVEL", "KNOWS")
     refuses, silent = ("denied", "down") if is_terminal else ("refuses", "silent")
     rows = [
-        [daemon.replica_name, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
+        [
+            daemon.replica_name,
+            daemon.address,
+            daemon.release,
+            str(daemon.cluster_version),
+            str(len(daemon.cluster_versions) - 1),
+        ]
         if daemon.release
         else [daemon.replica_name, daemon.address, refuses if daemon.refuses else silent, "-", "-"]
         for daemon in result.found.daemons

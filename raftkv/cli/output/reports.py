@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 
 from raftkv.cli.output.forms import Paragraph, Row, as_typed, table, width_of
-from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 
 HIDDEN = "(hidden)"
 LAST_COLUMNS_MIN = 16

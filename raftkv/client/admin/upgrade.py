@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.admin.members import Asked, Group, View, groups_of, look
 from raftkv.client.admin.status import SEE_NODES
-from raftkv.protocol.levels import GROUND, SECURE_LEVEL, too_old
+from raftkv.protocol.cluster_versions import GROUND, SECURE_VERSION, too_old
 from raftkv.protocol.replies.nodes import by_hazard
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 
 if TYPE_CHECKING:
     from raftkv.protocol.replies.status import StatusReply
@@ -26,14 +26,14 @@ class DaemonRelease(NamedTuple):
 
     `place` is how operators write the daemon, such as 1/0 for replica 0 of group 1. `waits_for` is why the group that
     it leads can't go to the controllers' level. `refuses` is set if it runs, but refuses the client. `hazard`
-    is what would make it exit at SECURE_LEVEL.
+    is what would make it exit at SECURE_VERSION.
     """
 
     replica_name: str
     address: str
     release: str | None = None
-    level: int = 0
-    levels: tuple[str, ...] = (GROUND.release,)
+    cluster_version: int = 0
+    cluster_versions: tuple[str, ...] = (GROUND.release,)
     waits_for: str | None = None
     refuses: bool = False
     is_managed: bool = False
@@ -53,22 +53,22 @@ class Releases(NamedTuple):
     daemons: list[DaemonRelease]
 
     @property
-    def level(self) -> int:
+    def cluster_version(self) -> int:
         """The level that all daemons have reached. Those that don't answer don't count."""
-        return min((daemon.level for daemon in self.daemons if daemon.release is not None), default=0)
+        return min((daemon.cluster_version for daemon in self.daemons if daemon.release is not None), default=0)
 
     @property
     def ordered(self) -> int:
         """The level of the controllers, to which all other groups are to go."""
-        return max((daemon.level for daemon in self.daemons if daemon.group == "controller"), default=0)
+        return max((daemon.cluster_version for daemon in self.daemons if daemon.group == "controller"), default=0)
 
     @property
-    def highest(self) -> Level:
+    def highest(self) -> ClusterVersion:
         """The highest level that any daemon knows."""
-        levels = max((daemon.levels for daemon in self.daemons), key=len)
-        return Level(len(levels) - 1, levels[-1])
+        cluster_versions = max((daemon.cluster_versions for daemon in self.daemons), key=len)
+        return ClusterVersion(len(cluster_versions) - 1, cluster_versions[-1])
 
-    def refusals(self, level: Level) -> list[str]:
+    def refusals(self, cluster_version: ClusterVersion) -> list[str]:
         """Return why the cluster can't go to `level` now: the silent, old and unsafe daemons, and what to do."""
         found = []
         for daemon in self.daemons:
@@ -76,25 +76,27 @@ class Releases(NamedTuple):
                 found.append(f"{daemon} {REFUSES}: check its log")
             elif daemon.release is None:
                 found.append(f"{daemon} is silent: {SEE_NODES if daemon.is_managed else 'start it again'}")
-            elif len(daemon.levels) <= level.number:
-                found.append(f"{too_old(str(daemon), daemon.release, level)}: restart it with that")
-        if level.number >= SECURE_LEVEL:
+            elif len(daemon.cluster_versions) <= cluster_version.number:
+                found.append(f"{too_old(str(daemon), daemon.release, cluster_version)}: restart it with that")
+        if cluster_version.number >= SECURE_VERSION:
             found += by_hazard((daemon.address, daemon.hazard) for daemon in self.daemons)
         return found
 
     def silent(self) -> list[DaemonRelease]:
         return [daemon for daemon in self.daemons if daemon.release is None]
 
-    def behind(self, level: Level) -> list[DaemonRelease]:
+    def behind(self, cluster_version: ClusterVersion) -> list[DaemonRelease]:
         """Return the daemons that aren't at `level` yet.
 
         A silent daemon counts only if no other one of its group is at that level: otherwise it follows when it is back.
         """
-        there = {daemon.group for daemon in self.daemons if daemon.level >= level.number}
+        there = {daemon.group for daemon in self.daemons if daemon.cluster_version >= cluster_version.number}
         return [
             daemon
             for daemon in self.daemons
-            if (daemon.group not in there if daemon.release is None else daemon.level < level.number)
+            if (
+                daemon.group not in there if daemon.release is None else daemon.cluster_version < cluster_version.number
+            )
         ]
 
 
@@ -121,9 +123,9 @@ async def _of_group(client: Asked, group: Group, polls: int) -> list[DaemonRelea
 def _release(replica_name: str, address: str, answer: StatusReply | None, view: View) -> DaemonRelease:
     if answer is None:
         return DaemonRelease(replica_name, address, refuses=address in view.refusals, is_managed=view.is_managed)
-    levels = tuple(map(str, answer["levels"]))
-    waits_for = answer.get("level_waits_for")
+    cluster_versions = tuple(map(str, answer["levels"]))
+    waits_for = answer.get("cluster_version_waits_for")
     hazard = answer["exposure"]["unsafe"] if "exposure" in answer else ""
     return DaemonRelease(
-        replica_name, address, str(answer["version"]), int(answer["level"]), levels, waits_for, hazard=hazard
+        replica_name, address, str(answer["version"]), int(answer["level"]), cluster_versions, waits_for, hazard=hazard
     )

@@ -37,9 +37,9 @@ GET = 1
 FOLLOWER_OK = 1
 NOT_LEADER, UNAVAILABLE = 1, 10
 CODE = 0  # its position in a command's result
-HIGHEST_LEVEL = 6
+HIGHEST_VERSION = 6
 HELLO_HIGHEST = 12  # its position in a hello
-FLOOR_LEVEL = 5
+FLOOR_VERSION = 5
 
 READ_ATTEMPT_S = 1.0
 WRITE_ATTEMPT_S = 2.0
@@ -109,7 +109,7 @@ class Link:
                     self.cluster_id = its_id
                 case _:
                     raise ValueError("unexpected server, or handshake refused")
-            if len(answer) <= HELLO_HIGHEST or answer[HELLO_HIGHEST] < FLOOR_LEVEL:
+            if len(answer) <= HELLO_HIGHEST or answer[HELLO_HIGHEST] < FLOOR_VERSION:
                 raise ValueError("the server's release is too old")
             if read:
                 self.reply = self._receive(attempt_timeout_s(timeout_s, False))
@@ -248,7 +248,20 @@ def leader_in(reply: bytes) -> str | None:
 def client_hello(cluster_id: bytes, login: tuple[str, bytes] | None = None, request: bytes = b"") -> list[Any]:
     """Return `messages.Hello.of_client` as its array, optionally with an encoded request inside."""
     stranger = ["client", 0, -1, b"", "client", False, [], []]
-    hello = [KIND_HELLO, PROTOCOL_VERSION, cluster_id, *stranger, 0, HIGHEST_LEVEL, __version__, -1, "", b"", b"", b""]
+    hello = [
+        KIND_HELLO,
+        PROTOCOL_VERSION,
+        cluster_id,
+        *stranger,
+        0,
+        HIGHEST_VERSION,
+        __version__,
+        -1,
+        "",
+        b"",
+        b"",
+        b"",
+    ]
     credentials = login and [BY_PASSWORD, *login]
     if request:
         return [*hello, False, credentials, request]

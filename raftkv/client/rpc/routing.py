@@ -27,6 +27,7 @@ from raftkv.client.rpc.searches import Searches, probe_coordinators, search_call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.errors import (
     ConnectFailed,
     HandshakeRefused,
@@ -40,8 +41,7 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.group_ids import COORDINATOR, SHARDKV, GroupId
-from raftkv.protocol.levels import FLOOR
-from raftkv.protocol.replies.config import ClusterVersion, ControllerHealth
+from raftkv.protocol.replies.config import ClusterVersionFields, ControllerHealth
 from raftkv.protocol.requests.cluster import GetConfig, GetHealth, Locations
 from raftkv.protocol.typed import decode
 
@@ -96,7 +96,7 @@ class Fetched(NamedTuple):
     """The controllers' current addresses."""
     locations: Mapping[int, tuple[str, ...]]
     """The addresses of groups that have left the map and have moved since they joined, by gid."""
-    level: int
+    cluster_version: int
     """The controllers' cluster version, which the groups follow."""
     own_addresses: Mapping[int, tuple[str, ...]]
     """The members' addresses, by gid, of groups that the controller hasn't reached where they joined."""
@@ -129,7 +129,7 @@ class Router:
         self._holders: dict[int, Replicas] = {}
         """The groups that serve shards which the map gives to others, by shard."""
         self._searches = Searches()
-        self.level = 0
+        self.cluster_version = 0
         """The highest cluster version that the controllers have reported."""
         self._cluster_time_ms = 0
         self._fetched_at = 0.0
@@ -287,7 +287,7 @@ class Router:
         Below the floor, another group might not know the transaction's outcome, and would resolve it differently.
         """
         group = self._coordinators.get(gid)
-        if self.level < FLOOR.number or (group is not None and not group.is_down):
+        if self.cluster_version < FLOOR.number or (group is not None and not group.is_down):
             return gid
         for other in sorted(self._coordinators, key=lambda other: (other < gid, other)):
             if not self._coordinators[other].is_down:
@@ -604,7 +604,7 @@ class Router:
 
     def _update(self, fetched: Fetched, asked_at: float) -> None:
         self._refreshed_at = asked_at
-        self.level = max(self.level, fetched.level)
+        self.cluster_version = max(self.cluster_version, fetched.cluster_version)
         if fetched.cluster_time_ms >= self._cluster_time_ms:
             self._cluster_time_ms = fetched.cluster_time_ms
             self._fetched_at = asked_at
@@ -695,7 +695,7 @@ _UNCONFIRMED: Final = 10
 
 def _fetched(body: Any) -> Fetched:
     """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
-    encoded_map, cluster_time_ms, _, coordinators, level, controllers, locations = first_fields(body, 7)
+    encoded_map, cluster_time_ms, _, coordinators, cluster_version, controllers, locations = first_fields(body, 7)
     if type(encoded_map) is not bytes or type(cluster_time_ms) is not int:
         raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
     try:
@@ -707,7 +707,7 @@ def _fetched(body: Any) -> Fetched:
             _locations(coordinators),
             tuple(controllers),
             _locations(locations),
-            decode(ClusterVersion, level).number,
+            decode(ClusterVersionFields, cluster_version).number,
             _locations(body[_UNCONFIRMED]) if len(body) > _UNCONFIRMED else {},  # sent only if there are any
         )
     except (ValueError, Malformed) as error:

@@ -9,7 +9,7 @@ from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import RANGES_LEVEL
+from raftkv.protocol.cluster_versions import RANGES_VERSION
 from raftkv.protocol.limits import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def assume_absent(txn: Transaction, *, may_scan: bool) -> None:
     instead of a lookup for each key. That needs the read permission on the range, and also fails for other keys in it.
     """
     keys = list(txn._writes)
-    may_scan = may_scan and len(keys) >= RANGE_KEYS_MIN and txn._cluster.router.level >= RANGES_LEVEL
+    may_scan = may_scan and len(keys) >= RANGE_KEYS_MIN and txn._cluster.router.cluster_version >= RANGES_VERSION
     if may_scan and keys == sorted(keys) and len(keys[-1]) < KEY_BYTES_MAX:
         low, high = keys[0], keys[-1] + b"\0"
         prefix = commonprefix([low, high]) or b""  # noqa: RUF071 - keys aren't paths

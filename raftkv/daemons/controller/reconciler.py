@@ -32,8 +32,8 @@ from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Transfers
+from raftkv.protocol.cluster_versions import SECURE_VERSION, too_old
 from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.levels import SECURE_LEVEL, too_old
 from raftkv.protocol.node_records import (
     CONTROLLER,
     COORDINATOR,
@@ -68,7 +68,7 @@ from raftkv.protocol.requests.nodes import (
     StartController,
 )
 from raftkv.protocol.users import Mode
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.membership import Membership
 
 log = logging.getLogger("raftkv.daemons.reconciler")
@@ -140,11 +140,11 @@ class Reconciler:
         waits += [f"{group} has answered: {self._refusals[group]}" for group in asked if group in self._refusals]
         return overview(facts, waits, self._machine.cluster_time_ms)
 
-    def check_level(self, level: Level) -> None:
+    def check_cluster_version(self, cluster_version: ClusterVersion) -> None:
         """Raise BadRequest if a node runs a release that doesn't support this cluster version."""
         for report in self._reports():
-            if report.highest < level.number:
-                raise BadRequest(too_old(f"node {report.node}", report.release, level))
+            if report.highest < cluster_version.number:
+                raise BadRequest(too_old(f"node {report.node}", report.release, cluster_version))
 
     def hazards(self, kind: HazardKind) -> dict[str, str]:
         """Return each node's hazard of this kind, by address."""
@@ -209,7 +209,7 @@ class Reconciler:
         cluster = ClusterFacts(
             latest.num,
             latest.shards,
-            self._store.level.number,
+            self._store.cluster_version.number,
             machine.restore.is_on,
             frozenset(machine.coordinators),
             frozenset(GroupId(*group) for group in machine.known_groups),
@@ -295,9 +295,15 @@ class Reconciler:
         table, now_s = self._machine.nodes.table, self._loop.time()
         node = table.nodes.get(report.node.id)
         self._check_report(report, node)
-        level, is_auth_on = self._store.level.number, self._is_auth_on
-        orders = Orders(self._machine.cluster_id, self._options.address, None, level=level, is_auth_on=is_auth_on)
-        if node is None and level >= SECURE_LEVEL and (hazard := report.hazards.given(is_auth_on)):
+        cluster_version, is_auth_on = self._store.cluster_version.number, self._is_auth_on
+        orders = Orders(
+            self._machine.cluster_id,
+            self._options.address,
+            None,
+            cluster_version=cluster_version,
+            is_auth_on=is_auth_on,
+        )
+        if node is None and cluster_version >= SECURE_VERSION and (hazard := report.hazards.given(is_auth_on)):
             return orders._replace(problem=hazard)  # it exits, so it must not be registered
         self._reporters = {each: last for each, last in self._reporters.items() if now_s - last.heard_s < SILENT_S}
         last = self._reporters.get(report.node.id)

@@ -30,8 +30,8 @@ from raftkv.machines.commands.controller import (
     SetAuthMode,
 )
 from raftkv.machines.controller.machine import ShardMapMachine
+from raftkv.protocol.cluster_versions import SECURE_VERSION
 from raftkv.protocol.errors import BadRequest, Busy, NoSuchGroup, RaftKVError
-from raftkv.protocol.levels import SECURE_LEVEL
 from raftkv.protocol.node_records import SHARDKV
 from raftkv.protocol.replies.losses import encode_losses
 from raftkv.protocol.replies.status import ControllerStatus
@@ -39,7 +39,7 @@ from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, U
 from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.protocol.requests.nodes import NodesRequest
 from raftkv.protocol.users import Mode
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 
 log = logging.getLogger("raftkv.daemons.controller")
 
@@ -88,7 +88,7 @@ class ControllerRole:
             NodesRequest: self._nodes,
             GetConfig: self._config,
             ControlRequest: self._control,
-            Upgrade: self._raise_level,
+            Upgrade: self._raise_cluster_version,
             ListUsers: self._users,
             FetchUsers: self._users,
         }
@@ -171,7 +171,7 @@ class ControllerRole:
 
     async def _lower_auth(self, client: ClientConnection, request_id: int, command: SetAuthMode) -> None:
         try:
-            if self._store.level.number >= SECURE_LEVEL and (found := await self._hazards("without_auth")):
+            if self._store.cluster_version.number >= SECURE_VERSION and (found := await self._hazards("without_auth")):
                 raise BadRequest(f"nothing was changed, because these would exit without RAFTKV_INSECURE=1: {found}")
             client.deliver(request_id, await submit(self._replica, command))
         except RaftKVError as error:
@@ -218,26 +218,30 @@ class ControllerRole:
         else:
             client.reply(request_id, table.listing())
 
-    def _raise_level(self, client: ClientConnection, request_id: int, request: Upgrade) -> None:
-        replica, store, number = self._replica, self._store, request.level
+    def _raise_cluster_version(self, client: ClientConnection, request_id: int, request: Upgrade) -> None:
+        replica, store, number = self._replica, self._store, request.cluster_version
         if not replica.is_leader:
             raise replica.not_leader()
-        if number <= store.level.number:
+        if number <= store.cluster_version.number:
             client.reply(request_id, [])
         elif number > store.release.highest:
             raise BadRequest(
                 f"release {store.release.name} supports cluster versions up to {store.release.highest}, not {number}"
             )
         else:
-            self._tasks.start(self._upgrade(client, request_id, store.release.level(number)), "upgrade")
+            self._tasks.start(self._upgrade(client, request_id, store.release.cluster_version(number)), "upgrade")
 
-    async def _upgrade(self, client: ClientConnection, request_id: int, level: Level) -> None:
+    async def _upgrade(self, client: ClientConnection, request_id: int, cluster_version: ClusterVersion) -> None:
         try:
-            if self._store.level.number < SECURE_LEVEL <= level.number and (found := await self._hazards("unsafe")):
-                raise BadRequest(f"nothing was changed, because these would exit at version {level.number}: {found}")
+            if self._store.cluster_version.number < SECURE_VERSION <= cluster_version.number and (
+                found := await self._hazards("unsafe")
+            ):
+                raise BadRequest(
+                    f"nothing was changed, because these would exit at version {cluster_version.number}: {found}"
+                )
             if self.leader is not None:
-                self.leader.reconciler.check_level(level)
-            self._replica.propose_level(level, client.deliver, request_id)
+                self.leader.reconciler.check_cluster_version(cluster_version)
+            self._replica.propose_cluster_version(cluster_version, client.deliver, request_id)
         except RaftKVError as error:
             client.refuse(request_id, error)
 
@@ -274,13 +278,13 @@ class ControllerRole:
         assert present is not None
         latest, departed = self._join_addresses.publish(present, poll.client.is_daemon)
         located = [address for _, address in seats_of(self._replica.raft.committed_membership)]
-        level = self._store.level
+        cluster_version = self._store.cluster_version
         answer = [
             self._encoder.encode(latest, poll.map_digest) if poll.num == -1 else config.encode(),
             machine.cluster_time_ms,
             machine.last_ended_leave,
             list(machine.coordinators.items()),
-            [level.number, level.release],
+            [cluster_version.number, cluster_version.release],
             located or self._founded_at,
             list(departed.items()),
             encode_losses(machine.losses(config.num)),

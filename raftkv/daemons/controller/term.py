@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv.daemons.context import Context
 from raftkv.daemons.controller.reconciler import Reconciler, Totals
-from raftkv.daemons.replica.proposals import caught_up, raise_level
+from raftkv.daemons.replica.proposals import caught_up, raise_cluster_version
 from raftkv.machines.commands.controller import (
     InitClosedCluster,
     InitCluster,
@@ -67,11 +67,11 @@ class LeaderTerm:
         if self._machine.cluster_id:
             return
         await self._raise_to_highest()
-        if self._store.level.number < self._store.release.highest:
+        if self._store.cluster_version.number < self._store.release.highest:
             log.warning(
                 "the new cluster starts at cluster version %d, because a controller runs an earlier release or has "
                 "not reported its release; run `raftkv-ctl upgrade` to raise the cluster version",
-                self._store.level.number,
+                self._store.cluster_version.number,
             )
         init = InitClosedCluster if self._options.auth == "on" else InitCluster
         self._replica.submit(init(self._store.entropy(ID_BYTES), self._options.shards).encode(), _ignore, None)
@@ -82,9 +82,9 @@ class LeaderTerm:
             if self._loop.time() >= deadline_s:
                 return
             await asyncio.sleep(BOOTSTRAP_PAUSE_S)
-        while store.level.number < highest:
+        while store.cluster_version.number < highest:
             try:
-                await raise_level(self._replica, store.release.level(highest), checks_members=False)
+                await raise_cluster_version(self._replica, store.release.cluster_version(highest), checks_members=False)
             except RaftKVError as error:
                 log.debug("the cluster is not initialized yet: %s", error)
                 await asyncio.sleep(BOOTSTRAP_PAUSE_S)

@@ -13,8 +13,8 @@ from raftkv.daemons.remote.control import known_controllers
 from raftkv.daemons.remote.group_calls import named_client
 from raftkv.daemons.remote.map_follower import open_controller
 from raftkv.machines.coordinator import CoordinatorMachine
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT, VOTES_VERSION
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import FLOOR, PRESENT, VOTES_LEVEL
 from raftkv.protocol.messages import Hello
 
 
@@ -24,7 +24,7 @@ async def floor_obstacle(context: Context, machine: CoordinatorMachine, is_waiti
     Controllers of this release raise themselves, and silent ones may never return, so the group waits for neither. But
     once it `is_waiting`, only a controller at version 2 or later ends that, because the raise is irreversible.
     """
-    if machine.level >= VOTES_LEVEL:
+    if machine.cluster_version >= VOTES_VERSION:
         return None
     options, store = context.options, context.replica.store
 
@@ -38,9 +38,9 @@ async def floor_obstacle(context: Context, machine: CoordinatorMachine, is_waiti
 
     hellos = [each for each in await asyncio.gather(*map(hello_of, known_controllers(options, store))) if each]
     has_earlier_controllers = is_waiting or any(each.highest == FLOOR.number for each in hellos)
-    if has_earlier_controllers and all(each.level < VOTES_LEVEL for each in hellos):
+    if has_earlier_controllers and all(each.cluster_version < VOTES_VERSION for each in hellos):
         return (
-            f"the controllers run release {FLOOR.release} below cluster version {VOTES_LEVEL}, where coordinators of "
+            f"the controllers run release {FLOOR.release} below cluster version {VOTES_VERSION}, where coordinators of "
             f"{PRESENT.name} can't commit; run `raftkv-ctl upgrade` with {PRESENT.name}, or roll back and run it with "
             f"{FLOOR.release} first"
         )

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.remote.group_calls import GroupCalls
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.requests.cluster import GetStatus
 

@@ -94,7 +94,7 @@ class CoordinatorFollower(ControllerPolls):
             locations.take(earlier)
             transactions.map_changed()
         transactions.safe_point.start()
-        await self._follow_level(reply)
+        await self._follow_cluster_version(reply)
         await self._follow_users(channel, reply)
         if machine.sweep_pending or reply.cluster_time_ms - machine.cluster_time_ms >= CLUSTER_TIME_STEP_MS:
             await self._log(AdvanceClusterTime(reply.cluster_time_ms))

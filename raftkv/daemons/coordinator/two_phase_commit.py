@@ -85,7 +85,7 @@ class TwoPhaseCommit:
         """Commit a transaction, and reply with its outcome. A client may retry with the same parts."""
         shard_map = self.check_ready()
         _check_txid(txid)
-        raise_if_refused(refuse_parts(parts, shard_map.shards, self._leader.machine.level))
+        raise_if_refused(refuse_parts(parts, shard_map.shards, self._leader.machine.cluster_version))
         check_item_counts(parts)
         shards = [part.shard for part in parts]
         _check_shards(shards, shard_map)

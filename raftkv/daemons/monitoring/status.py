@@ -56,7 +56,7 @@ class StatusReporter:
             "redis": options.redis_address,
             "version": store.release.name,
             "code": options.code,
-            "level": store.level.number,
+            "level": store.cluster_version.number,
             "halt": store.write_barrier.number,
             "levels": list(store.release.first),
             "pid": self.pid,

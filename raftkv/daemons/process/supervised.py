@@ -39,7 +39,7 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
     is_established = replica is not None and replica.is_leader and replica.raft.node.changes.may_change()
     return ReplicaStatus(
         0 if replica is None else replica.raft.term,
-        store.level.number,
+        store.cluster_version.number,
         problem and encodable(problem[:TEXT_CHARACTERS_MAX]),
         store.integrity.damage is not None,
         _leader_view(daemon.member) if daemon.member is not None and is_established else None,

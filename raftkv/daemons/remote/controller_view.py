@@ -23,9 +23,9 @@ class TermView:
         """When the request for that reply was sent."""
         self.is_cut_off = False
         """Whether no controller has answered for a long time."""
-        self.next_level = 0
+        self.next_cluster_version = 0
         """The controllers' cluster version while this group is at an earlier one, else 0."""
-        self.level_waits_for: str | None = None
+        self.cluster_version_waits_for: str | None = None
         """Why the group can't go to that cluster version yet, for operators."""
 
 

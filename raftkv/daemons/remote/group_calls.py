@@ -85,7 +85,7 @@ def named_client(options: DaemonOptions, store: Store, key: ClusterKey | None = 
             role=options.role,
             gid=options.gid,
             replica=options.replica,
-            level=store.level.number,
+            cluster_version=store.cluster_version.number,
             highest=store.release.highest,
             release=store.release.name,
             address=options.address,
@@ -113,7 +113,7 @@ class GroupCalls:
         self._relays: dict[int, Relayed] = {}
         """The way to each leader that can't be reached from here, by gid."""
         self._looking: dict[asyncio.Task[None], None] = {}
-        self._level = 0
+        self._cluster_version = 0
         """This group's level as the open connections named it in their hellos. When it changes, they are made anew."""
         self._generation = 0
         """Counts the calls of `close`. A dial that began before the last one may have sent an outdated level."""
@@ -151,9 +151,9 @@ class GroupCalls:
         """
         verb, body = encode(request, config_num)
         hello = self._hello()
-        if hello.level != self._level:
+        if hello.cluster_version != self._cluster_version:
             self.close()
-            self._level = hello.level
+            self._cluster_version = hello.cluster_version
         relayed = self._relays.get(gid)
         if relayed is not None:
             with contextlib.suppress(*_ASK_ANOTHER):

@@ -23,7 +23,7 @@ from raftkv.daemons.controller.map_deltas import KnownMap, decode_map
 from raftkv.daemons.remote.control import control, known_controllers
 from raftkv.daemons.remote.controller_view import TermView
 from raftkv.daemons.remote.group_calls import GroupCalls, named_client
-from raftkv.daemons.replica.proposals import propose, raise_level
+from raftkv.daemons.replica.proposals import propose, raise_cluster_version
 from raftkv.machines.addresses import Addresses
 from raftkv.machines.commands.base import NO_SESSION, Command
 from raftkv.machines.commands.controller import ControlCommand, SetGroupAddresses
@@ -41,7 +41,7 @@ from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.users import Mode
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.membership import Membership
 
 if TYPE_CHECKING:
@@ -166,25 +166,29 @@ class ControllerPolls(ABC):
         self._view.losses = reply.losses
         return received.shard_map, reply
 
-    async def _follow_level(self, reply: ConfigReply) -> None:
+    async def _follow_cluster_version(self, reply: ConfigReply) -> None:
         """Raise this group's level, which says what its replicas understand, to that of the controllers.
 
         If that has to wait, note why.
         """
-        level = Level(*reply.level)
-        if level.number <= self._store.level.number:
-            self._term.next_level, self._term.level_waits_for = 0, None
+        cluster_version = ClusterVersion(*reply.cluster_version)
+        if cluster_version.number <= self._store.cluster_version.number:
+            self._term.next_cluster_version, self._term.cluster_version_waits_for = 0, None
             return
-        self._term.next_level = level.number
+        self._term.next_cluster_version = cluster_version.number
         try:
-            self._replica.check_level(level)  # first, so that nothing is logged while a replica is away, maybe for days
-            await self._prepare_level(reply)
-            await raise_level(self._replica, level)
-            self._term.level_waits_for = None
+            self._replica.check_cluster_version(
+                cluster_version
+            )  # first, so that nothing is logged while a replica is away, maybe for days
+            await self._prepare_cluster_version(reply)
+            await raise_cluster_version(self._replica, cluster_version)
+            self._term.cluster_version_waits_for = None
         except Unavailable as error:
-            if self._term.level_waits_for != str(error):
-                self._term.level_waits_for = str(error)
-                log.warning("%s: can't upgrade to cluster version %d yet: %s", self._name, level.number, error)
+            if self._term.cluster_version_waits_for != str(error):
+                self._term.cluster_version_waits_for = str(error)
+                log.warning(
+                    "%s: can't upgrade to cluster version %d yet: %s", self._name, cluster_version.number, error
+                )
 
     async def _follow_users(self, channel: Channel, reply: ConfigReply) -> None:
         """Log the changes of the controllers' user table."""
@@ -225,7 +229,7 @@ class ControllerPolls(ABC):
             locations = [(gid, list(groups[gid])) for gid in sorted(groups)]
             await self._log(StoreAddresses(list(reply.controllers), locations))
 
-    async def _prepare_level(self, reply: ConfigReply) -> None:  # noqa: B027 - optional
+    async def _prepare_cluster_version(self, reply: ConfigReply) -> None:  # noqa: B027 - optional
         """Do what must be done before the group's level is raised. Raise Unavailable while that isn't possible."""
 
     async def _log(self, command: Command) -> None:
@@ -244,7 +248,7 @@ class MapFollower(ControllerPolls):
         machine = self._machine
         wait_ms = CLOSED_POLL_MS if machine.last_leave.num or machine.restores.closed_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
-        await self._follow_level(reply)
+        await self._follow_cluster_version(reply)
         await self._follow_users(channel, reply)
         if reply.auth.mode == Mode.ON and machine.users.num < reply.auth.users_num:
             await asyncio.sleep(RETRY_S)  # it must not get shards while it would serve them to anyone
@@ -294,11 +298,11 @@ class MapFollower(ControllerPolls):
             raise Malformed(f"configuration {machine.config_num + 1} can't be applied")
         log.info("%s: applied configuration %d", self._name, last)
 
-    async def _prepare_level(self, reply: ConfigReply) -> None:
+    async def _prepare_cluster_version(self, reply: ConfigReply) -> None:
         """Make the raise of this group's level wait, by Unavailable, while a shard is on its way to another group.
 
         That group may be at an earlier level, and could no longer take the shard once this group has raised its own.
-        Nobody would serve the shard then, because it is frozen already. Once `next_level` is set, no other shard is
+        Nobody would serve the shard then, because it is frozen already. Once `next_cluster_version` is set, no other shard is
         frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard anyway, and
         only at a higher level can this group take the configuration that says so.
         """

@@ -21,11 +21,11 @@ from raftkv.daemons.process.fatal import ForGood
 from raftkv.daemons.replica.prefetch import ROWS_MIN, Prefetcher
 from raftkv.daemons.replica.timeline import Timeline
 from raftkv.machines.commands.base import Command
-from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
 from raftkv.machines.results import BUSY, OK, Result
+from raftkv.machines.versioned import UnknownCommand
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.raft.write_barrier import WriteBarrier
 from raftkv.storage.engine import Overlay, Range
@@ -230,14 +230,14 @@ class Applier:
         assert entry.index == self.index + 1, (entry.index, self.index)
         view = Overlay(self._store.engine)
         commands: Any = ()
-        membership = level = write_barrier = None
+        membership = cluster_version = write_barrier = None
         is_at_write_barrier = self.is_at_write_barrier
         if entry.kind == EntryKind.COMMANDS:
             commands = entry.memo
         elif entry.kind == EntryKind.MEMBERSHIP:
             membership = Membership.decode(entry.data)
-        elif entry.kind == EntryKind.LEVEL:
-            level = self._raise_level(Level.decode(entry.data))
+        elif entry.kind == EntryKind.CLUSTER_VERSION:
+            cluster_version = self._raise_cluster_version(ClusterVersion.decode(entry.data))
         elif entry.kind == EntryKind.WRITE_BARRIER:
             write_barrier = self._set_barrier(WriteBarrier.decode(entry.data))
         try:
@@ -250,8 +250,8 @@ class Applier:
             text = f"{self._name}: entry {entry.index} can't be applied: {command}; start the release that wrote it"
             self._fatal(ForGood(text))
             raise
-        if entry.kind == EntryKind.LEVEL:
-            results = [[OK, self._store.level.number]]
+        if entry.kind == EntryKind.CLUSTER_VERSION:
+            results = [[OK, self._store.cluster_version.number]]
         elif entry.kind == EntryKind.WRITE_BARRIER:
             results = [[OK, write_barrier is not None]]
         elif entry.kind == EntryKind.MEMBERSHIP:
@@ -259,7 +259,7 @@ class Applier:
             self._loop.call_soon(self._membership_applied)
         entry.memo = None  # the entry stays in the log, which needs only its bytes
         self._store.meta_changes(
-            view.changes, entry.index, entry.term, entry.timestamp_ms, membership, level, write_barrier
+            view.changes, entry.index, entry.term, entry.timestamp_ms, membership, cluster_version, write_barrier
         )
         return self._write(entry, view, results)
 
@@ -282,15 +282,15 @@ class Applier:
 
     # ---- the machine's state
 
-    def _raise_level(self, level: Level) -> Level | None:
+    def _raise_cluster_version(self, cluster_version: ClusterVersion) -> ClusterVersion | None:
         """Raise the cluster version from the next entry on. Return `level`, or None if the group already has it."""
         store = self._store
-        if level.number <= store.level.number:
+        if cluster_version.number <= store.cluster_version.number:
             return None
-        store.level = level
-        self._set_level()
-        log.info("%s: the group is at cluster version %d", self._name, level.number)
-        return level
+        store.cluster_version = cluster_version
+        self._set_cluster_version()
+        log.info("%s: the group is at cluster version %d", self._name, cluster_version.number)
+        return cluster_version
 
     def _set_barrier(self, wanted: WriteBarrier) -> WriteBarrier | None:
         """Set or release a write barrier from the next entry on. Return the new state, or None if it is unchanged."""
@@ -301,10 +301,10 @@ class Applier:
     def _load(self) -> None:
         """Reload the state machine's caches from the engine."""
         self._machine.load(self._store.engine)
-        self._set_level()
+        self._set_cluster_version()
 
-    def _set_level(self) -> None:
-        self._machine.set_level(self._store.level.number)
+    def _set_cluster_version(self) -> None:
+        self._machine.set_cluster_version(self._store.cluster_version.number)
         self.too_early = self._machine.above
 
     def state_replaced(self, index: int) -> None:

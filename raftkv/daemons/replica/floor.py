@@ -18,7 +18,7 @@ from contextlib import suppress
 
 from raftkv.daemons.context import Context
 from raftkv.daemons.replica.peers.peers import Peers
-from raftkv.daemons.replica.proposals import caught_up, raise_level
+from raftkv.daemons.replica.proposals import caught_up, raise_cluster_version
 from raftkv.protocol.errors import RaftKVError
 
 log = logging.getLogger("raftkv.daemons.replica")
@@ -39,7 +39,7 @@ class Floor:
         self._context = context
         self._replica = context.replica
         self._store = context.replica.store
-        self._level = self._store.release.floor
+        self._cluster_version = self._store.release.floor
         self._peers = peers
         self._role_obstacle = role_obstacle
         self._raising: asyncio.Task[None] | None = None
@@ -48,7 +48,7 @@ class Floor:
 
     @property
     def is_reached(self) -> bool:
-        return self._store.level.number >= self._level.number
+        return self._store.cluster_version.number >= self._cluster_version.number
 
     def role_changed(self, role: str) -> None:
         self.stop()
@@ -77,7 +77,7 @@ class Floor:
                     await asyncio.sleep(OBSTACLE_RETRY_S)
                 elif self._peers.outbound.all_tried and 2 * len(earlier) < len(replica.raft.membership.voters):
                     await failpoints.reach("leader will log floor")
-                    await raise_level(replica, self._level, checks_members=False)
+                    await raise_cluster_version(replica, self._cluster_version, checks_members=False)
             await asyncio.sleep(RETRY_S)
 
     async def _log_obstacles(self) -> None:

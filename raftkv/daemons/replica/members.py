@@ -22,8 +22,8 @@ from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.cluster_versions import too_old
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError
-from raftkv.protocol.levels import too_old
 from raftkv.protocol.member_messages import MANAGED
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.requests.cluster import AddReplica, ChangeMembers, RemoveReplica, ReplaceReplica
@@ -200,8 +200,8 @@ class Members:
             raise BadRequest(f"the daemon at {address} can't be {where}: it is a {hello.role}{group}")
         if hello.replica != replica_id:
             raise BadRequest(f"the daemon at {address} can't be {where}: it was started with --id {hello.replica}")
-        if hello.highest < self._store.level.number:
-            raise BadRequest(too_old(f"the daemon at {address}", hello.release, self._store.level))
+        if hello.highest < self._store.cluster_version.number:
+            raise BadRequest(too_old(f"the daemon at {address}", hello.release, self._store.cluster_version))
         if hello.address not in ("", address):
             there = await self._peers.discovery.probe(hello.address)
             if there is None or there.store_id != hello.store_id:

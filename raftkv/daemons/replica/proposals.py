@@ -10,7 +10,7 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.results import CODE, OK, Result
 from raftkv.protocol.errors import from_result
 from raftkv.protocol.transport.channel import settle
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 
 
 async def propose(replica: Replica, command: Command) -> Result:
@@ -33,10 +33,12 @@ async def caught_up(replica: Replica, *, follower_ok: bool = False) -> None:
     await applied
 
 
-async def raise_level(replica: Replica, level: Level, *, checks_members: bool = True) -> None:
+async def raise_cluster_version(
+    replica: Replica, cluster_version: ClusterVersion, *, checks_members: bool = True
+) -> None:
     """Raise the cluster version to `level`, and wait until that is applied. A refusal is raised."""
     applied: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-    replica.propose_level(level, settle, applied, checks_members=checks_members)
+    replica.propose_cluster_version(cluster_version, settle, applied, checks_members=checks_members)
     await applied
 
 

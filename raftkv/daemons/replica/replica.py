@@ -41,14 +41,14 @@ from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.machine import Machine
+from raftkv.protocol.cluster_versions import too_old
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
-from raftkv.protocol.levels import too_old
 from raftkv.protocol.raft_codec import encode_raft
 from raftkv.raft import actions as act
 from raftkv.raft import errors as refusal
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.level import Level
 from raftkv.raft.messages import AppendEntries, Message
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
@@ -152,7 +152,7 @@ class Replica:
             act.ReadFailed: self._reads_failed,
             act.RoleChanged: self._role_changed,
             act.MembershipChanged: self._membership_changed,
-            act.LevelAppended: self._level_appended,
+            act.ClusterVersionAppended: self._cluster_version_appended,
             act.SnapshotWanted: self.snapshots.wanted,
             act.SnapshotChunkWanted: self.snapshots.chunk_wanted,
             act.SnapshotChunkReceived: self.snapshots.chunk_received,
@@ -305,24 +305,28 @@ class Replica:
         self.writes.wait(entry, deliver, token)
         self._wake()
 
-    def check_level(self, level: Level) -> None:
+    def check_cluster_version(self, cluster_version: ClusterVersion) -> None:
         """Raise Unavailable if a replica doesn't support cluster version `level`, or is unreachable."""
-        if level.number > self.store.release.highest:
-            raise Unavailable(too_old(self.name, self.store.release.name, level))
-        problem = self.peers.lagging(level)
+        if cluster_version.number > self.store.release.highest:
+            raise Unavailable(too_old(self.name, self.store.release.name, cluster_version))
+        problem = self.peers.lagging(cluster_version)
         if problem is not None:
             raise Unavailable(problem)
 
-    def propose_level(self, level: Level, deliver: Deliver, token: Any, *, checks_members: bool = True) -> None:
+    def propose_cluster_version(
+        self, cluster_version: ClusterVersion, deliver: Deliver, token: Any, *, checks_members: bool = True
+    ) -> None:
         """Propose raising the cluster version to `level`. `deliver` is called as by `submit`.
 
-        Raise Unavailable as `check_level` does, or NotLeader. Without `checks_members`, the caller must know that no
+        Raise Unavailable as `check_cluster_version` does, or NotLeader. Without `checks_members`, the caller must know that no
         member can return with a release that lacks `level`.
         """
         if checks_members:
-            self.check_level(level)
+            self.check_cluster_version(cluster_version)
         try:
-            entry = self.raft.propose(level.encode(), self.now_ms(), kind=EntryKind.LEVEL, reserved=True)
+            entry = self.raft.propose(
+                cluster_version.encode(), self.now_ms(), kind=EntryKind.CLUSTER_VERSION, reserved=True
+            )
         except refusal.RaftRefusal:
             raise self.not_leader() from None
         self.writes.wait(entry, deliver, token)
@@ -598,13 +602,13 @@ class Replica:
         if not self._stopped:
             self.peers.membership_changed()
 
-    def _level_appended(self, action: act.LevelAppended) -> None:
+    def _cluster_version_appended(self, action: act.ClusterVersionAppended) -> None:
         try:
-            self.store.expect_level(action.level)
+            self.store.expect_cluster_version(action.cluster_version)
         except StorageError as error:
             self.fatal(last_words(self.name, error))
             raise
-        self.listener.level_appended()
+        self.listener.cluster_version_appended()
 
     def _peer_regressed(self, action: act.PeerRegressed) -> None:
         reason = (

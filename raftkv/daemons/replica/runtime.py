@@ -7,8 +7,8 @@ from typing import NamedTuple, Protocol
 
 from raftkv.daemons.monitoring.inspection.events import EventLog
 from raftkv.protocol.errors import NotLeader
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.core import Raft
-from raftkv.raft.level import Level
 from raftkv.storage.store import Store
 
 
@@ -21,7 +21,7 @@ class PeerGroup(NamedTuple):
     """Return the address at which clients reach a member."""
     known_by_all: Callable[[], int | None]
     """Return the highest cluster version that all members support; None until each has reported its own."""
-    lagging: Callable[[Level], str | None]
+    lagging: Callable[[ClusterVersion], str | None]
     """Describe a member that is unreachable or doesn't support a cluster version; None if there is none."""
     regressed: Callable[[int, str], None]
     """Reject a member that has lost acknowledged entries, for the given reason."""
@@ -37,7 +37,7 @@ class Listener(Protocol):
     def applied(self) -> None:
         """React to applied entries, or to an installed snapshot."""
 
-    def level_appended(self) -> None:
+    def cluster_version_appended(self) -> None:
         """React to a LEVEL entry that is about to be written to the log."""
 
     def has_watchers(self) -> bool:

@@ -68,7 +68,7 @@ class ClientConnection:
         self._traces: dict[int, Trace] = {}
         self.is_daemon = False
         self.is_coordinator = False
-        self.level = 0
+        self.cluster_version = 0
         """The cluster version of the group whose leader asks; 0 for clients."""
         self.users_num_sent = 0
         """At a controller: the number of the user table in the last CONFIG reply."""

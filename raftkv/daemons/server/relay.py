@@ -68,7 +68,7 @@ class Relay:
         self, client: ClientConnection, request_id: int, address: str, verb: int, body: list[object]
     ) -> None:
         try:
-            channel = await self._channel(address, client.level)
+            channel = await self._channel(address, client.cluster_version)
             answer = await channel.request(verb, body, timeout_s=ANSWER_TIMEOUT_S)
         except (ConnectFailed, HandshakeRefused) as error:
             client.refuse(
@@ -83,11 +83,11 @@ class Relay:
         finally:
             self._under_way -= 1
 
-    async def _channel(self, address: str, level: int) -> Channel:
-        key = address, level
+    async def _channel(self, address: str, cluster_version: int) -> Channel:
+        key = address, cluster_version
         async with self._dialling.setdefault(key, asyncio.Lock()):
             channel = self._channels.get(key)
             if channel is None or channel.closed:
-                hello = dataclasses.replace(self._hello(), level=level)
+                hello = dataclasses.replace(self._hello(), cluster_version=cluster_version)
                 channel = self._channels[key] = await Channel.open(address, hello, ssl=self._ssl)
         return channel

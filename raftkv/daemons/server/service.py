@@ -133,8 +133,8 @@ class Service:
     def _log_loss(self, connection: Connection, error: Exception | None) -> None:
         if isinstance(error, RaftKVError):
             is_routine = isinstance(error, ReplicaMustBeReplaced) and self._peers.is_supervised  # part of every move
-            level = logging.INFO if is_routine else logging.WARNING
-            log.log(level, "%s: connection from %s refused: %s", self._name, connection.peername, error)
+            cluster_version = logging.INFO if is_routine else logging.WARNING
+            log.log(cluster_version, "%s: connection from %s refused: %s", self._name, connection.peername, error)
 
     def _admit(self, connection: Connection, hello: Hello, login: Login) -> None:
         self._cancel_timer(connection)
@@ -185,7 +185,7 @@ class Service:
             client.origin = {"address": "", "user": "", "via": hello.address}
         client.is_daemon = hello.role != "client"
         client.is_coordinator = hello.role == "coordinator"
-        client.level = hello.level if client.is_daemon else 0
+        client.cluster_version = hello.cluster_version if client.is_daemon else 0
         dispatcher, logins = self._dispatcher, self._logins
 
         def on_frame(_: Connection, frame: list[Any]) -> None:

@@ -44,7 +44,6 @@ from raftkv.machines.controller.last_leave_book import LastLeaveBook
 from raftkv.machines.controller.losses import LossBook
 from raftkv.machines.controller.restore_book import RestoreBook
 from raftkv.machines.controller.user_changes import UserChanges
-from raftkv.machines.leveled import on
 from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.nodes.book import NodeBook
 from raftkv.machines.results import (
@@ -77,8 +76,9 @@ from raftkv.machines.rows import (
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import GROUPS_MAX, NO_GROUP, ShardMap
 from raftkv.machines.users import UserTable
+from raftkv.machines.versioned import on
 from raftkv.protocol import errors
-from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
+from raftkv.protocol.cluster_versions import DELETED_GROUPS_VERSION
 from raftkv.protocol.limits import COORDINATORS_MAX
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState, PermitChange
 from raftkv.protocol.replies.losses import Loss, Losses
@@ -367,7 +367,7 @@ class ShardMapMachine(SessionedMachine):
         if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
             return [BUSY, "the shard map can't be changed now"]
         self.nodes.write(view, decoded, self._cluster_time_ms)
-        for group in decoded.dropped_groups if self.level >= DELETED_GROUPS_LEVEL else ():
+        for group in decoded.dropped_groups if self.cluster_version >= DELETED_GROUPS_VERSION else ():
             self._directory.unpublish(view, group.role, group.gid)
         if changes_map:
             self._save_config(view, _rebalanced(latest, groups))

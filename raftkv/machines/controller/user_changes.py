@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkv.machines.commands.controller import AddUser, Allow, Deny, RemoveUser, SetAuthMode, SetSecret
-from raftkv.machines.leveled import on
 from raftkv.machines.results import OK, Result, bad_request
 from raftkv.machines.users import UserTable, size_of
+from raftkv.machines.versioned import on
 from raftkv.protocol.errors import show
 from raftkv.protocol.limits import CREDENTIALS_MAX, GRANTS_MAX, USER_TABLE_BYTES_MAX, USERS_MAX
 from raftkv.protocol.users import (

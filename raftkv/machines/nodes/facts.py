@@ -46,7 +46,7 @@ class ClusterFacts(NamedTuple):
 
     config_num: int
     shards: int
-    level: int
+    cluster_version: int
     is_restoring: bool = False
     coordinators: frozenset[int] = frozenset()
     known: frozenset[GroupId] = frozenset()
@@ -213,7 +213,7 @@ class Leadership(NamedTuple):
 
     replica: ReplicaFacts
     view: LeaderView
-    level: int
+    cluster_version: int
     membership: Membership
     members: tuple[MemberFacts, ...]
 

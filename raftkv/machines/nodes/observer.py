@@ -236,7 +236,7 @@ class Observer:
                 members.append(
                     MemberFacts(number, membership.replica_id_of(number), address, store, votes, unheard_s, assigned)
                 )
-            return Leadership(replica, status.leader, status.level, membership, tuple(members))
+            return Leadership(replica, status.leader, status.cluster_version, membership, tuple(members))
         return None
 
     def _duration_s(self, key: Hashable, holds: bool, now_s: float) -> float | None:

@@ -115,7 +115,11 @@ def _shard_groups(facts: Facts, targets: Targets) -> Iterator[Step]:
 
 def is_ready(facts: Facts, group: GroupFacts) -> bool:
     """A group gets shards only with all its replicas, and at the cluster version."""
-    return group.is_repaired(facts.policy) and group.leader is not None and group.leader.level >= facts.cluster.level
+    return (
+        group.is_repaired(facts.policy)
+        and group.leader is not None
+        and group.leader.cluster_version >= facts.cluster.cluster_version
+    )
 
 
 def _await_forming(facts: Facts, group: GroupFacts) -> Step:

@@ -116,7 +116,7 @@ class Targets:
             return node.problem
         if self._facts.table.has_permit(node.node.id):
             return "it is about to stop"
-        if report.highest < self._facts.cluster.level:
+        if report.highest < self._facts.cluster.cluster_version:
             return f"it runs release {report.release}, which is too old"
         if self.has_predecessor(node):
             return "the previous node at its address may still come back"

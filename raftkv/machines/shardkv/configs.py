@@ -15,7 +15,7 @@ from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState
-from raftkv.protocol.levels import FENCES_LEVEL
+from raftkv.protocol.cluster_versions import FENCES_VERSION
 from raftkv.protocol.replies.losses import NO_LOSS, Loss
 from raftkv.protocol.replies.restores import CLOSED
 
@@ -83,7 +83,7 @@ class Configs:
             self._imports.on_sources_lost(view, loss.gids)
         for number in shards.apply_config(view, config, encoded_map, loss):
             floor_ms = shards.floor_ms
-            revision = revision_after(floor_ms) if shards.level >= FENCES_LEVEL else 0
+            revision = revision_after(floor_ms) if shards.cluster_version >= FENCES_VERSION else 0
             if number in lost:
                 revision, floor_ms = revision_after(loss.cluster_time_ms), loss.cluster_time_ms
             meta = ShardMeta(ShardState.SERVING, Incarnation(config.num, 0), revision, revision, floor_ms)

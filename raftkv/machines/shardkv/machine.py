@@ -40,7 +40,6 @@ from raftkv.machines.commands.migration import (
 )
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
 from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.machines.leveled import on
 from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.results import CAS_MISMATCH, CODE, LOCKED, OK, RETURNED, VERSION_MISMATCH, Result
 from raftkv.machines.rows import CLUSTER_TIME_KEY, pack_u64, prefix_end, unpack_u64
@@ -64,6 +63,7 @@ from raftkv.machines.shardkv.restores import Restores
 from raftkv.machines.shardkv.shards import Shards
 from raftkv.machines.shardkv.transactions.participants import Participants
 from raftkv.machines.users import UserTable
+from raftkv.machines.versioned import on
 from raftkv.protocol.limits import GID_MAX
 from raftkv.raft.entry import Entry, EntryKind
 
@@ -194,9 +194,9 @@ class KvMachine(SessionedMachine):
         row = None if engine is None else engine.get(CLUSTER_TIME_KEY)
         self._set_cluster_time(0 if row is None else unpack_u64(row))
 
-    def set_level(self, level: int) -> None:
-        super().set_level(level)
-        self.shards.set_level(level)
+    def set_cluster_version(self, cluster_version: int) -> None:
+        super().set_cluster_version(cluster_version)
+        self.shards.set_cluster_version(cluster_version)
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         results = super().apply(view, entry, commands)
@@ -213,7 +213,7 @@ class KvMachine(SessionedMachine):
     def frozen(self) -> KvMachine:
         """Return a machine that answers reads from a pin of the current rows. No transaction may be prepared."""
         copy = KvMachine(self.gid)
-        copy.set_level(self.level)
+        copy.set_cluster_version(self.cluster_version)
         copy.shards.copy_served(self.shards)
         return copy
 

@@ -52,7 +52,7 @@ from raftkv.machines.shardkv.changes.journals import Journals
 from raftkv.machines.shardkv.keys.key_samples import KeySamples
 from raftkv.machines.shardkv.past_owners import PastOwners
 from raftkv.machines.shardkv.transactions.locks import ShardLocks
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.cluster_versions import COLLECTIONS_VERSION
 from raftkv.protocol.replies.losses import NO_LOSS, Loss
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class Shard:
         "writes",
     )
 
-    def __init__(self, number: int, meta: ShardMeta, level: int) -> None:
+    def __init__(self, number: int, meta: ShardMeta, cluster_version: int) -> None:
         self.number = number
         (
             self.state,
@@ -115,7 +115,7 @@ class Shard:
         self.value_prefix = self.prefix + KIND_VALUE
         self.session_prefix = self.prefix + KIND_SESSION
         self.expiry_prefix = self.prefix + KIND_EXPIRY
-        self.locks = ShardLocks(level)
+        self.locks = ShardLocks(cluster_version)
         self.delete_traces: list[int] | None = None
         self.has_marks = False
         self.rules: list[Rule] = []
@@ -154,7 +154,7 @@ class Shards:
     - `map_time_ms` is cluster time, by which sessions, locks and transaction outcomes expire.
     - `due` has the next expiry check, as (time on the shard's clock, key), of each served shard with expiring keys.
     - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. By then, releases
-      that don't know the mark can no longer be members. From COLLECTIONS_LEVEL on they are always marked.
+      that don't know the mark can no longer be members. From COLLECTIONS_VERSION on they are always marked.
     - `paged` has the shards that may have pages of collections. No command depends on it.
     """
 
@@ -170,7 +170,7 @@ class Shards:
         self.samples = KeySamples()
         self.journals = Journals(self)
         self.changes = 0
-        self.level = 0
+        self.cluster_version = 0
         self.cluster_time_ms = 0
         self.load(None)
 
@@ -181,7 +181,7 @@ class Shards:
         self.owners: list[OwnerHistory] = []
         self.floor_ms = 0
         self.time_ms = 0
-        self.absent_mark = ABSENT_MARK if self.level >= COLLECTIONS_LEVEL else 0
+        self.absent_mark = ABSENT_MARK if self.cluster_version >= COLLECTIONS_VERSION else 0
         self.paged.clear()
         self.here.clear()
         self.serving.clear()
@@ -217,22 +217,24 @@ class Shards:
             self.absent_mark = ABSENT_MARK
         for key, meta_row in engine.scan(META_PREFIX, META_END):
             if len(key) == META_KEY_BYTES:
-                self._register(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
+                self._register(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.cluster_version))
 
     def copy_served(self, live: Shards) -> None:
         """Copy what reads need from `live`: its served shards without their locks, and its clocks, which then stop."""
         self.config, self.owners, self.samples = live.config, live.owners, live.samples
         self.time_ms, self.absent_mark = live.time_ms, live.absent_mark
         for number, shard in live.serving.items():
-            copy = self.here[number] = self.serving[number] = Shard(number, unpack_meta(shard.meta_row()), self.level)
+            copy = self.here[number] = self.serving[number] = Shard(
+                number, unpack_meta(shard.meta_row()), self.cluster_version
+            )
             copy.rules = [rule.copy(shard.prefix) for rule in shard.rules]
 
-    def set_level(self, level: int) -> None:
-        self.level = level
-        if level >= COLLECTIONS_LEVEL:
+    def set_cluster_version(self, cluster_version: int) -> None:
+        self.cluster_version = cluster_version
+        if cluster_version >= COLLECTIONS_VERSION:
             self.absent_mark = ABSENT_MARK
         for shard in self.here.values():
-            shard.locks.raise_level(level)
+            shard.locks.raise_level(cluster_version)
 
     @property
     def config_num(self) -> int:
@@ -353,7 +355,7 @@ class Shards:
     def arrive(self, view: Overlay, number: int, event: ShardEvent, meta: ShardMeta) -> Shard:
         """Add an absent shard. Its state results from `event`; the state in `meta` is ignored."""
         assert number not in self.here, f"shard {number} is here already"
-        shard = Shard(number, meta._replace(state=next_state(ShardState.ABSENT, event)), self.level)
+        shard = Shard(number, meta._replace(state=next_state(ShardState.ABSENT, event)), self.cluster_version)
         view.put(shard.meta_key, shard.meta_row())
         self._register(view, shard)
         return shard

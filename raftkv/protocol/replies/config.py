@@ -15,8 +15,8 @@ from raftkv.protocol.replies.restores import Restore
 from raftkv.protocol.typed import decode
 
 
-class ClusterVersion(NamedTuple):
-    """The fields of a `Level`."""
+class ClusterVersionFields(NamedTuple):
+    """The fields of a `ClusterVersion`."""
 
     number: Number
     release: Annotated[str, Meta(min_length=1, max_length=RELEASE_CHARACTERS_MAX)]
@@ -49,7 +49,7 @@ class ConfigReply(NamedTuple):
     cluster_time_ms: Number
     last_ended_leave: Number
     coordinators: Mapping[Gid, tuple[str, ...]]
-    level: ClusterVersion
+    cluster_version: ClusterVersionFields
     controllers: tuple[str, ...]
     locations: Mapping[Gid, tuple[str, ...]]
     losses: Losses

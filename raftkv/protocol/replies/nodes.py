@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from raftkv.protocol.levels import SECURE_LEVEL
+from raftkv.protocol.cluster_versions import SECURE_VERSION
 from raftkv.protocol.node_records import (
     CONTROLLER_SLOT,
     CONTROLLERS,
@@ -27,11 +27,11 @@ DECOMMISSIONED = "it is decommissioned"
 DECOMMISSIONED_EMPTY = f"{DECOMMISSIONED}, and its data directory holds no data"
 """In a node's /readyz. The Helm chart deletes the volume of a node that says this."""
 OR_STAY_OPEN = "or set RAFTKV_INSECURE=1 to stay open"
-STOPS_AT_SECURE_LEVEL = f"this prevents an upgrade to cluster version {SECURE_LEVEL}, and a start at that version"
+STOPS_AT_SECURE_VERSION = f"this prevents an upgrade to cluster version {SECURE_VERSION}, and a start at that version"
 
 
 class Hazards(NamedTuple):
-    """What stops a daemon or node from SECURE_LEVEL on: in any authentication mode, and in all but `on`."""
+    """What stops a daemon or node from SECURE_VERSION on: in any authentication mode, and in all but `on`."""
 
     always: str = ""
     without_auth: str = ""
@@ -147,7 +147,7 @@ class ReplicaStatus(NamedTuple):
     """
 
     term: int
-    level: int
+    cluster_version: int
     problem: str | None
     is_damaged: bool
     leader: LeaderView | None
@@ -249,7 +249,7 @@ class Orders(NamedTuple):
     duties: Duties | None
     problem: str = ""
     is_drained: bool = False
-    level: int = 0
+    cluster_version: int = 0
     is_auth_on: bool = False
 
 

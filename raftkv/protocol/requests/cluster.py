@@ -86,10 +86,10 @@ class Upgrade(AdminRequest):
 
     verb = Verb.LEVEL
 
-    level: Number
+    cluster_version: Number
 
     def audit(self) -> dict[str, object]:
-        return {"level": self.level}
+        return {"level": self.cluster_version}
 
 
 class CloseShards(AdminRequest):

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.protocol.addresses import is_ip_address, split_address
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import (
     ConnectFailed,
@@ -30,7 +31,6 @@ from raftkv.protocol.errors import (
     WrongPeer,
 )
 from raftkv.protocol.frames import KIND, exact_fields
-from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 LIKE_REDIS: Final = "7.0.15"
 """The release of Redis whose commands and texts this gateway follows. Clients ask for it to see what they may use."""
-SHARED_FLAGS_LEVEL: Final = 6
+SHARED_FLAGS_VERSION: Final = 6
 """From this cluster version on, daemons tell each other of a CONFIG SET of `notify-keyspace-events`."""
 WATCH_POLL_S: Final = 0.02
 NO_CLUSTER: Final = "ERR This instance has cluster support disabled"
@@ -158,7 +158,7 @@ async def _notify_everywhere(gateway: Gateway, flags: str) -> Status:
     If a watch can't start, its subscribers are closed. The setting applies either way.
     """
     question = [b"config", b"set", flags.encode()]
-    while gateway.machine.level >= SHARED_FLAGS_LEVEL:
+    while gateway.machine.cluster_version >= SHARED_FLAGS_VERSION:
         are_starting, _ = await gateway.broadcast(question)
         if not any(are_starting[1:]):
             break

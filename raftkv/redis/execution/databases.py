@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.redis.wire.parser import parse_int
 from raftkv.redis.wire.replies import NOT_AN_INT, Refusal
 

@@ -383,7 +383,9 @@ class LocalStore:
             return False
         if as_run and self.has_write_runs and not view.collections:
             run = WriteRun(_steps_of(view, changes, shards))
-            refusal = refuse(run, 0, self.machine.level)  # a batch may exceed what a message between replicas can hold
+            refusal = refuse(
+                run, 0, self.machine.cluster_version
+            )  # a batch may exceed what a message between replicas can hold
             if refusal is not None:
                 deliver(token, refusal)
             else:
@@ -396,7 +398,7 @@ class LocalStore:
             part_of(parts, shard_of(key, shards)).writes.append((key, item_to_wire(item)))
         txid = make_txid(self._role.cluster_time_ms, self._rng.getrandbits(64).to_bytes(8))
         command = TxnCommit(txid, [parts[shard] for shard in sorted(parts)])
-        refusal = refuse(command, self.machine.shard_count, self.machine.level)
+        refusal = refuse(command, self.machine.shard_count, self.machine.cluster_version)
         if refusal is not None:
             deliver(token, refusal)
         else:

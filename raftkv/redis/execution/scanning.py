@@ -20,8 +20,8 @@ from raftkv.client.values import Collection, Value
 from raftkv.machines.collections.operations import STRING, TYPE_NAMES
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.rows import prefix_end
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
 from raftkv.redis.execution.cursors import Cursors, ScanPosition
 from raftkv.redis.execution.databases import PREFIXES

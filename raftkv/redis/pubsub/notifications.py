@@ -18,8 +18,8 @@ from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.watch.events import Change, Changes, Reset
 from raftkv.daemons.options import DaemonOptions, normalised_event_flags
 from raftkv.machines.collections.events import EVENTS
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.users import READ
 from raftkv.redis.execution.databases import split
 from raftkv.redis.pubsub.subscriptions import Recipient, Subscriber, Subscriptions, Topic

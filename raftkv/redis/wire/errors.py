@@ -7,9 +7,9 @@ from inspect import isawaitable
 from typing import Any, Final
 
 from raftkv.protocol import errors
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.protocol.error_texts import IS_DAMAGED, REPLACED_RETAINED, RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.redis.wire.replies import WRONG_TYPE, Refusal
 
 DISCONNECT: Final = object()

@@ -42,7 +42,7 @@ def upgrade(nemesis: Nemesis) -> Undo | None:
 
     async def operate() -> None:
         controllers = Controllers(cluster.controllers, timeout_s=TIMEOUT_S, rng=cluster.world.rng("upgrade"))
-        level = NEXT.level(NEXT.highest)
+        cluster_version = NEXT.cluster_version(NEXT.highest)
         while not nemesis.healed:
             await asyncio.sleep(UPGRADE_PAUSE_S)
             old = [process for process in cluster.daemons if process.running and not process.is_next]
@@ -52,12 +52,12 @@ def upgrade(nemesis: Nemesis) -> Undo | None:
                 nemesis.later(draw(nemesis.rng, (0.1, 0.5)), partial(nemesis.start_process, process))
                 continue
             with suppress(RaftKVError):
-                refusals = (await releases(controllers, cluster.controllers)).refusals(level)
+                refusals = (await releases(controllers, cluster.controllers)).refusals(cluster_version)
                 if refusals:
                     cluster.probes.hit("upgrade refused")
                     continue
                 cluster.upgrade_ordered = True
-                await controllers.raise_level(level.number)
+                await controllers.raise_level(cluster_version.number)
                 cluster.probes.hit("upgraded")
                 nemesis.say("the controllers are at the next level")
                 return

@@ -50,7 +50,7 @@ class GroupCensus:
     membership: Membership = field(default_factory=lambda: Membership(()))
     commit_index: int = -1
     applied_index: int = -1
-    level: int = 0
+    cluster_version: int = 0
     config_num: int = 0
     held: tuple[int, ...] = ()
     last_joined_num: int = 0
@@ -188,7 +188,7 @@ class Census:
                 self._note_membership(group, raft.committed_membership)
         if replica.applied_index <= group.applied_index:
             return False
-        group.applied_index, group.level = replica.applied_index, replica.store.level.number
+        group.applied_index, group.cluster_version = replica.applied_index, replica.store.cluster_version.number
         machine = replica.machine
         if isinstance(machine, KvMachine):
             group.config_num = machine.config_num

@@ -16,7 +16,7 @@ from raftkv.daemons.server.client_connection import ClientConnection
 from raftkv.machines.nodes.steps import MembersRequest, Transfers
 from raftkv.machines.nodes.table import Table
 from raftkv.node.directory import DAMAGED_SUFFIX
-from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.node_records import (
     COORDINATOR,
     SHARDKV,
@@ -149,7 +149,9 @@ class PlacementInvariants:
                 self._check_new_coordinators(table, change.reason)
             if group.role == SHARDKV and state is GroupState.ACTIVE:
                 found = self._census.group(group)
-                is_complete = self._living_voters(group) >= table.policy.replicas and found.level >= FLOOR.number
+                is_complete = (
+                    self._living_voters(group) >= table.policy.replicas and found.cluster_version >= FLOOR.number
+                )
                 self._require(is_complete, "GroupJoinsComplete", change.reason)
 
     def _check_shrink(self, table: Table, groups: int, reason: str) -> None:

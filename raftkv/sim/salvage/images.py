@@ -15,8 +15,8 @@ from raftkv.machines.rows import unpack_value
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.shardkv.shards import Shard
 from raftkv.machines.shardkv.transactions.locks import Outcome, outcome_key, unpack_outcome
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.entry import EntryKind
-from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.sim.disk import SimDisk
 from raftkv.sim.loop import SimLoop
@@ -107,13 +107,13 @@ class Image:
         role = store.identity.role
         machine: Any = KvMachine(store.identity.gid) if role == "shardkv" else others[role]()
         machine.load(store.engine)
-        level = store.level.number
-        machine.set_level(level)
+        cluster_version = store.cluster_version.number
+        machine.set_cluster_version(cluster_version)
         for entry in store.entries[store.applied.index - store.start_index :]:
             assert entry.kind != EntryKind.WRITE_BARRIER
-            if entry.kind == EntryKind.LEVEL:
-                level = max(level, Level.decode(entry.data).number)
-                machine.set_level(level)
+            if entry.kind == EntryKind.CLUSTER_VERSION:
+                cluster_version = max(cluster_version, ClusterVersion.decode(entry.data).number)
+                machine.set_cluster_version(cluster_version)
             view = Overlay(store.engine)
             machine.apply(view, entry)
             store.engine.write(view.changes, view.range_deletes)

@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.cli.ctl.status.command import cluster_health
 from raftkv.cli.output.results import ClusterHealth
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.cli.fakes import FakeControllers
 
 COMMON: Mapping[str, Any] = {

@@ -23,8 +23,8 @@ from raftkv.cli.interpreter.script import Script
 from raftkv.cli.interpreter.words import split_words
 from raftkv.cli.shell import repl
 from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.errors import GroupExists, NoSuchGroup, Timeout
-from raftkv.protocol.levels import FLOOR
 from tests.cli.ctl.fake_migrations import AFTER, BEFORE, Moving, leader, moving
 from tests.cli.ctl.rig import run
 from tests.cli.fakes import FakeControllers, Shell
@@ -87,7 +87,7 @@ def test_join_and_move_wait_unless_no_wait_is_given() -> None:
     assert run(shell, "move 2 2")[0] is ExitCode.DONE
 
 
-BEHIND = {**leader(2, [2, 3]), "level": FLOOR.number, "level_waits_for": "2/1 at g2:2 is silent"}
+BEHIND = {**leader(2, [2, 3]), "level": FLOOR.number, "cluster_version_waits_for": "2/1 at g2:2 is silent"}
 
 
 def joining(*replies: dict[str, Any]) -> tuple[Shell, Moving]:

@@ -18,7 +18,7 @@ from raftkv.cli.output.health_forms import RELEASES
 from raftkv.cli.output.results import ClusterReleases
 from raftkv.client.admin.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.transport.channel import OutdatedServer
 from tests.cli.ctl.rig import run, shell_on
 from tests.cli.ctl.statuses import CONTROLLERS, healthy
@@ -81,7 +81,7 @@ def test_upgrade_times_out_if_a_group_stays_behind() -> None:
     class Slow(FakeControllers):
         async def raise_level(self, number: int) -> None:
             for address, answer in self.statuses.items():
-                waits: Mapping[str, Any] = {"level_waits_for": "1/2 at g1:3 is silent: start it again"}
+                waits: Mapping[str, Any] = {"cluster_version_waits_for": "1/2 at g1:3 is silent: start it again"}
                 self.statuses[address] = {**answer, **(waits if address[:2] == "g1" else {"level": number})}
 
     fake = Slow(cluster().shard_map, cluster().statuses)

@@ -24,7 +24,7 @@ from raftkv.cli.interpreter.oneshot import run_one
 from raftkv.cli.interpreter.parsing import parse
 from raftkv.cli.interpreter.words import split_words
 from raftkv.client.settings import OUTPUTS
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.cli.ctl.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.golden import agrees

@@ -28,10 +28,10 @@ from raftkv.machines import results
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors, messages
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
 from raftkv.protocol.frames import encode_frame
-from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.runtime import unpatched
@@ -586,7 +586,7 @@ def test_the_constants_equal_those_of_the_protocol() -> None:
     assert (errors.NotLeader.code, errors.Unavailable.code) == (direct.NOT_LEADER, direct.UNAVAILABLE)
     assert direct.FOLLOWER_OK == FOLLOWER_OK
     assert direct.CODE == results.CODE
-    assert (Hello.of_client().highest, FLOOR.number) == (direct.HIGHEST_LEVEL, direct.FLOOR_LEVEL)
+    assert (Hello.of_client().highest, FLOOR.number) == (direct.HIGHEST_VERSION, direct.FLOOR_VERSION)
     for cluster_id in (b"", b"C" * 16):
         assert encode_frame(direct.client_hello(cluster_id)) == messages.encode_hello(Hello.of_client(cluster_id))
     hello = Hello.of_client(b"", Password("zoë", "secret"))

@@ -12,14 +12,14 @@ from raftkv.daemons.replica.peers.versions import Versions
 from raftkv.daemons.replica.proposals import submit
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.coordinator import Begin, Decide, End, Fence
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.replies.transactions import State
 from raftkv.sim.cluster import COORDINATORS_GID
 from tests.daemons.coordinator.rig import LateGroupRig, Part, TxnClient, TxnRig
 from tests.wire import TXN_DECIDE, TXN_PREPARE
 
-OLD_LEVEL = 1
+OLD_VERSION = 1
 """The highest cluster version at which commits were logged."""
 
 
@@ -78,17 +78,17 @@ def digest_of(parts: list[Part]) -> bytes:
 
 
 class OldRig(LateGroupRig):
-    """A cluster at version OLD_LEVEL. Its daemons serve there only so that a test can write old data."""
+    """A cluster at version OLD_VERSION. Its daemons serve there only so that a test can write old data."""
 
     def __init__(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Versions, "known_by_all", lambda self: OLD_LEVEL)
+            patch.setattr(Versions, "known_by_all", lambda self: OLD_VERSION)
             super().__init__(servers=1)
-        assert {self.level_of(group) for group in self.cluster.groups} == {OLD_LEVEL}
+        assert {self.cluster_version_of(group) for group in self.cluster.groups} == {OLD_VERSION}
 
     def _start(self, join: bool) -> None:
         for process in self.cluster.daemons:
-            process.release = PRESENT._replace(lowest=OLD_LEVEL)
+            process.release = PRESENT._replace(lowest=OLD_VERSION)
         super()._start(join)
 
     def install(self) -> None:

@@ -54,10 +54,10 @@ class TxnRig(Rig):
         assert process.daemon is not None and isinstance(process.daemon.machine, CoordinatorMachine)
         return process.daemon.machine
 
-    def level_of(self, group: Group) -> int:
+    def cluster_version_of(self, group: Group) -> int:
         """The highest cluster version that a running replica of the group has applied."""
         stores = [process.daemon._store for process in group.processes if process.daemon and self.is_up(process)]
-        return max((store.level.number for store in stores if store is not None), default=0)
+        return max((store.cluster_version.number for store in stores if store is not None), default=0)
 
     def driver(self, process: DaemonProcess) -> TwoPhaseCommit | None:
         """A coordinator's `TwoPhaseCommit`; None unless it leads."""

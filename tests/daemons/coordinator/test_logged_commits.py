@@ -12,8 +12,8 @@ from raftkv.daemons.coordinator.registration import Registration
 from raftkv.daemons.remote.group_calls import GroupCalls
 from raftkv.daemons.shardkv.transactions import in_doubt
 from raftkv.machines.commands.transactions import TxnAbort, TxnProbe, TxnSweep, TxnVote
+from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.errors import Aborted, BadRequest, RaftKVError
-from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.replies.transactions import State, decode_state_reply
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
@@ -34,7 +34,7 @@ def keep_idle(rig: TxnRig, group: Group, idle_s: float = IDLE_S) -> None:
 
 def check_resolved(rig: TxnRig, client: TxnClient, txid: bytes, parts: list[Part], state: str) -> None:
     expected, keys = PROGRESS[state].outcome, [key for _, _, writes in parts for key, _ in writes]
-    rig.wait_until(lambda: min(map(rig.level_of, rig.cluster.groups)) >= FLOOR.number, "the floor is reached")
+    rig.wait_until(lambda: min(map(rig.cluster_version_of, rig.cluster.groups)) >= FLOOR.number, "the floor is reached")
     assert check_outcome(rig, client, txid, keys, expected) is expected
     assert client.do(client.commit(client.txid(), rig.part(dict.fromkeys(keys, b"later")))) is State.COMMITTED
 
@@ -79,7 +79,7 @@ def test_a_group_keeps_a_transaction_prepared_while_others_are_idle(role: str, s
         keep_idle(rig, rig.coordinators if role == "coordinator" else rig.cluster.groups[0])
         rig.start_dead()
         rig.sleep(IDLE_S - 1)
-        assert rig.level_of(group) == FLOOR.number
+        assert rig.cluster_version_of(group) == FLOOR.number
         assert shards_of(rig.leader(group)).participants.is_prepared(parts[1][0], txid)
         check_resolved(rig, client, txid, parts, state)
 
@@ -232,7 +232,7 @@ def test_a_new_coordinator_group_waits_for_a_logged_commit() -> None:
         rig.start_dead()
         rig.start_second()
         assert "no earlier transaction open" in obstacle(rig)
-        assert rig.level_of(rig.coordinators) == FLOOR.number
+        assert rig.cluster_version_of(rig.coordinators) == FLOOR.number
         rig.wait_registered()
         check_resolved(rig, client, txid, parts, "partly committed")
 

@@ -17,8 +17,8 @@ from raftkv.client.watch.events import Changes
 from raftkv.daemons.bootstrap import may_found
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.txids import txid_ms
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.transport.channel import Channel
@@ -223,7 +223,7 @@ def test_a_store_that_was_admitted_and_never_began_may_found_a_group(monkeypatch
     """The group was lost before it had begun, and was given up."""
 
     def admitted_once(disk: Disk, expected: Identity) -> Identity:
-        return dataclasses.replace(mint(disk, expected), level=PRESENT.level(1), given=FIRST_GIVEN)
+        return dataclasses.replace(mint(disk, expected), cluster_version=PRESENT.cluster_version(1), given=FIRST_GIVEN)
 
     monkeypatch.setattr("raftkv.storage.store.mint", admitted_once)
     with Rig(3, 8) as rig:

@@ -67,17 +67,17 @@ def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch
 
 async def serve(on_hello) -> tuple[Server, str]:
     """Return a replica of group 1 that answers each request with the level of its connection's hello."""
-    levels = {}
+    cluster_versions = {}
 
     def on_frame(connection: Connection, frame: list) -> None:
         if frame[0] == KIND_HELLO:
-            levels[connection] = decode_hello(frame).level
-            delay_s = on_hello(levels[connection])
+            cluster_versions[connection] = decode_hello(frame).cluster_version
+            delay_s = on_hello(cluster_versions[connection])
             asyncio.get_running_loop().call_later(
                 delay_s, connection.send, encode_hello_reply(Hello(role="shardkv", gid=1))
             )
         else:
-            connection.send(encode_reply(decode_request(frame)[0], levels[connection]))
+            connection.send(encode_reply(decode_request(frame)[0], cluster_versions[connection]))
 
     def accept(connection: Connection) -> None:
         connection.on_frame, connection.on_lost = on_frame, lambda connection, error: None
@@ -90,7 +90,7 @@ def test_nothing_is_kept_for_replicas_that_are_gone() -> None:
     async def main() -> None:
         calls = GroupCalls(Hello.of_client)
         for _ in range(5):
-            server, address = await serve(lambda level: 0)
+            server, address = await serve(lambda cluster_version: 0)
             await calls.ask(1, [address], GetStatus())
             server.abort()
             for _ in range(2):  # the connection is lost, and then the dial fails
@@ -102,24 +102,24 @@ def test_nothing_is_kept_for_replicas_that_are_gone() -> None:
 
 
 def test_a_replica_that_refuses_connections_as_busy_is_skipped() -> None:
-    def refuse(level: int) -> float:
+    def refuse(cluster_version: int) -> float:
         raise Busy("connection limit reached")
 
     async def main() -> None:
-        (_, busy), (_, leader) = await serve(refuse), await serve(lambda level: 0)
-        assert await GroupCalls(lambda: Hello(level=3, highest=3)).ask(1, [busy, leader], GetStatus()) == 3
+        (_, busy), (_, leader) = await serve(refuse), await serve(lambda cluster_version: 0)
+        assert await GroupCalls(lambda: Hello(cluster_version=3, highest=3)).ask(1, [busy, leader], GetStatus()) == 3
 
     run_virtual(main())
 
 
 def test_a_dial_from_before_an_upgrade_does_not_replace_the_new_connection() -> None:
     async def main() -> None:
-        _, address = await serve(lambda level: 0.5 if level == 2 else 0)
-        level = 2
-        calls = GroupCalls(lambda: Hello(level=level, highest=3))
+        _, address = await serve(lambda cluster_version: 0.5 if cluster_version == 2 else 0)
+        cluster_version = 2
+        calls = GroupCalls(lambda: Hello(cluster_version=cluster_version, highest=3))
         earlier = asyncio.create_task(calls.ask(1, [address], GetStatus()))
         await asyncio.sleep(0.1)
-        level = 3
+        cluster_version = 3
         assert await calls.ask(1, [address], GetStatus()) == 3
         with pytest.raises(Unavailable):
             await earlier

@@ -15,8 +15,8 @@ from raftkv.daemons.replica import prefetch
 from raftkv.daemons.replica.turns import Turns
 from raftkv.machines.collections import operations as op
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import Busy
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.requests.inspection import InspectSizes
 from raftkv.protocol.requests.reads import Get
 from raftkv.sim import cold_reads
@@ -66,7 +66,7 @@ class Cold:
 def cold(patch, groups=1, read_s=0.002):
     patch.setattr(cold_reads, "CAPACITIES", (100_000,))
     patch.setattr(cold_reads, "STRAGGLERS", 0)
-    with TxnRig(groups=groups, shards=4, level=PRESENT.highest) as rig:
+    with TxnRig(groups=groups, shards=4, cluster_version=PRESENT.highest) as rig:
         yield Cold(rig, patch, read_s)
 
 

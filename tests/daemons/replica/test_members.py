@@ -12,8 +12,8 @@ import pytest
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.members import Members
 from raftkv.machines.shard_map import ADDRESSES_MAX
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import BadRequest, Busy
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.requests.cluster import AddReplica, RemoveReplica, ReplaceReplica
 from raftkv.raft.core import Raft
@@ -32,7 +32,7 @@ class Leader:
 
     name = "1/1"
     events = Mock()
-    store = SimpleNamespace(level=PRESENT.level(1))
+    store = SimpleNamespace(cluster_version=PRESENT.cluster_version(1))
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

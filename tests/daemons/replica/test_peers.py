@@ -12,8 +12,8 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.discovery import Discovery
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import RaftKVError, ReplicaMustBeReplaced, WrongCluster, WrongPeer
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership, Seat
 from raftkv.storage.identity import Identity
@@ -29,7 +29,7 @@ def peers_of(role: str, ended: list[str]) -> Peers:
     """The peers of replica 0, whose group is formed."""
     options = DaemonOptions(role=role, replica=0, listen="h:1", peers=ADDRESSES, data_dir="d")
     identity = Identity(role, 0, 0, (0, 1, 2), store_id=STORES[0][1])
-    store = SimpleNamespace(identity=identity, release=PRESENT, level=PRESENT.level(1))
+    store = SimpleNamespace(identity=identity, release=PRESENT, cluster_version=PRESENT.cluster_version(1))
     return Peers(
         options,
         cast(Any, store),
@@ -60,7 +60,7 @@ class Group:
         connection = Connection()
         hello = Hello(
             role="controller", replica=replica_id, store_id=store, purpose="peer", formed=number >= 0, number=number,
-            address=address or f"new:{replica_id}", boot=store[:8], level=1,
+            address=address or f"new:{replica_id}", boot=store[:8], cluster_version=1,
         )  # fmt: skip
 
         async def dial() -> None:

@@ -76,10 +76,10 @@ def replacing(key, value):
 
 
 class Leader:
-    async def start(self, free_mib=10_000, *, voters=1, level=6):
+    async def start(self, free_mib=10_000, *, voters=1, cluster_version=6):
         self.rig = rig = await (await Rig(voters, snapshot_bytes=1 << 30).start()).lead()
         self.machine = rig.replica.machine
-        self.machine.set_level(level)
+        self.machine.set_cluster_version(cluster_version)
         rig.replica.applier.too_early = frozenset()
         await self.fill()
         self.free_mib = free_mib

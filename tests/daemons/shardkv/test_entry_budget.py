@@ -24,7 +24,7 @@ class Leader(leader_rig.Leader):
 
     async def begin(self, stored=KEYS, has_rule=True):
         self.before = [write(Put, key, LARGE, None) for key in stored] + [retain()] * has_rule
-        return await self.start(voters=3, level=5)
+        return await self.start(voters=3, cluster_version=5)
 
     async def fill(self):
         await self.settle(*self.before)
@@ -156,7 +156,7 @@ async def test_a_repeated_commit_gets_its_result_although_its_keys_have_grown():
 @scenario
 async def test_a_decision_is_never_refused():
     leader = await Leader().begin(has_rule=False)
-    leader.machine.set_level(6)
+    leader.machine.set_cluster_version(6)
     vote = txn(TxnVote, KEYS)
     await leader.settle(vote, retain())
     await leader.settle(TxnDecide(vote.txid, True, [0]))

@@ -21,7 +21,7 @@ class Leader:
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
         self.machine: Any = rig.replica.machine
-        self.machine.set_level(2)
+        self.machine.set_cluster_version(2)
         rig.replica.applier.too_early = frozenset()
         self._seqs = count(1)
 

@@ -15,7 +15,7 @@ from raftkv.machines.rows import KIND_CHANGE_LIST
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.shardkv.shards import Shard
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.cluster_versions import COLLECTIONS_VERSION
 from tests.machines.shardkv.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client
 from tests.wire import IMPORT_INSTALL, OPERATE, PURGE, REAP, TXN_COMMIT, TXN_DECIDE, TXN_PREPARE
@@ -28,10 +28,10 @@ MANY = [b"element-%04d" % number for number in range(1_000)]
 class Kv:
     """Group 1, until `migrate` moves SHARD to the next group."""
 
-    def __init__(self, level: int = COLLECTIONS_LEVEL) -> None:
+    def __init__(self, cluster_version: int = COLLECTIONS_VERSION) -> None:
         self.group = Group(1, 1)
         self.group.timestamp_ms = 5_000
-        self.machine.set_level(level)
+        self.machine.set_cluster_version(cluster_version)
         self.client = Client(1)
         self._txids = count(1)
 
@@ -101,15 +101,15 @@ class Kv:
     # ---- restarts and migrations
 
     def restart(self) -> None:
-        level, self.group.machine = self.machine.level, KvMachine(self.machine.gid)
+        cluster_version, self.group.machine = self.machine.cluster_version, KvMachine(self.machine.gid)
         self.machine.load(self.group.engine)
-        self.machine.set_level(level)
+        self.machine.set_cluster_version(cluster_version)
 
     def migrate(self) -> None:
         """Move the shard to a new group, whose clock differs."""
         old, gid = self.group, self.machine.gid + 1
         new = Group(gid, *range(1, gid + 1))
-        new.machine.set_level(self.machine.level)
+        new.machine.set_cluster_version(self.machine.cluster_version)
         new.timestamp_ms = old.timestamp_ms + 777_000
         old.take(gid, gid)
         assert old.freeze(gid, gid, old.start_list(gid, gid)[1]) == [0]

@@ -11,8 +11,8 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections import trimming
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.results import TOO_LARGE
+from raftkv.protocol.cluster_versions import REBUILD_VERSION
 from raftkv.protocol.errors import TooLarge
-from raftkv.protocol.levels import REBUILD_LEVEL
 from tests.machines.collections.group import KEY, Kv, write_of
 from tests.machines.collections.shapes import SHAPES, adding
 from tests.machines.collections.stored import FIRST_ID, READ_ALL, Stored
@@ -89,8 +89,8 @@ def test_members_removed_in_place_are_not_a_reply() -> None:
         stored.run(keeping_last(op.SORTED_SET, 4))
 
 
-def with_backlog(kind: int, level: int) -> Kv:
-    kv = Kv(level)
+def with_backlog(kind: int, cluster_version: int) -> Kv:
+    kv = Kv(cluster_version)
     for number in range(40):
         kv.operate(KEY, *adding(kind, [(b"%02d" % number).ljust(1_000_000 if number < 37 else 2_000)]))
     kv.operate(KEY, [op.EXPIRE, 100])
@@ -100,7 +100,7 @@ def with_backlog(kind: int, level: int) -> Kv:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_backlog_is_refused_below_cluster_version_3(kind: int) -> None:
-    kv = with_backlog(kind, REBUILD_LEVEL - 1)
+    kv = with_backlog(kind, REBUILD_VERSION - 1)
     assert kv.group.run_one(kv.command(KEY, keeping_last(kind, 3)))[0] == TOO_LARGE
 
 
@@ -108,7 +108,7 @@ def test_backlog_is_refused_below_cluster_version_3(kind: int) -> None:
 @pytest.mark.parametrize("kept", [0, 3])
 @pytest.mark.parametrize("kind", KINDS)
 def test_prepared_removal_survives_a_migration_and_its_old_pages_are_reaped(kind: int, kept: int) -> None:
-    kv = with_backlog(kind, REBUILD_LEVEL)
+    kv = with_backlog(kind, REBUILD_VERSION)
     txid = kv.prepare(write_of(KEY, [keeping_last(kind, kept)], [0 if kind == op.LIST else 40 - kept]))
     kv.migrate()
     kv.decide(txid)

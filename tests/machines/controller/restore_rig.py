@@ -17,7 +17,7 @@ class Restoring(Controllers):
 
     def __init__(self) -> None:
         super().__init__()
-        self.machine.set_level(1)
+        self.machine.set_cluster_version(1)
         self.join(1, 2)
         self.tick(500)
         assert self.send(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]

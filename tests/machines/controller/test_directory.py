@@ -21,7 +21,7 @@ class Directory(Controllers):
 
     def __init__(self) -> None:
         super().__init__()
-        self.machine.set_level(1)
+        self.machine.set_cluster_version(1)
 
     def send(self, op: int, *fields: Any) -> list[Any]:
         result = self.run_one(self.client.command(op, *fields, shard=-1))
@@ -154,7 +154,7 @@ def test_a_coordinators_report_overrides_its_registration(controllers: Directory
 @pytest.mark.long
 def test_the_number_of_listings_is_limited() -> None:
     controllers = Controllers()
-    controllers.machine.set_level(1)
+    controllers.machine.set_cluster_version(1)
     for gid in range(1, LISTINGS_MAX + 1):
         assert controllers.run_one(controllers.client.command(FOUND, "shardkv", gid, STORES, shard=-1)) == [OK, gid]
     for role in ("shardkv", "coordinator"):
@@ -209,7 +209,7 @@ def test_cluster_version_0_rejects_directory_commands() -> None:
     ],
 )
 def test_a_correction_must_lead_to_the_same_members(controllers, joined, new, reached, config_num, code):
-    controllers.machine.set_level(5)
+    controllers.machine.set_cluster_version(5)
     controllers.bootstrap(STORES)
     controllers.locate(7, "a:1", "a:2")
     controllers.join_at(*joined.split())

@@ -28,14 +28,14 @@ class Upgraded(Group):
 
     def __init__(self, gid: int, *owners: int) -> None:
         super().__init__(gid)
-        self.machine.set_level(1)
+        self.machine.set_cluster_version(1)
         for num, owner in enumerate(owners, 1):
             self.take(num, owner)
 
     def reload(self) -> None:
         self.machine = KvMachine(self.gid)
         self.machine.load(self.engine)
-        self.machine.set_level(1)
+        self.machine.set_cluster_version(1)
 
     @property
     def gid(self) -> int:
@@ -48,7 +48,7 @@ class Upgraded(Group):
 class UpgradedControllers(Controllers):
     def __init__(self) -> None:
         super().__init__()
-        self.machine.set_level(1)
+        self.machine.set_cluster_version(1)
 
     def lose(self, *fields: Any) -> list[Any]:
         return self.run_one(self.client.command(LOSE, *fields, shard=-1))

@@ -10,7 +10,7 @@ from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.scaling import coordinators_for
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.nodes.targets import Targets
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     COORDINATOR,
@@ -27,7 +27,7 @@ from raftkv.protocol.replies.nodes import ChildReport, LeaderView, ReplicaStatus
 from raftkv.raft.membership import Membership, Seat
 from tests.machines.nodes.model import store_of
 
-LEVEL = PRESENT.highest
+CLUSTER_VERSION = PRESENT.highest
 SHARDS = 4096
 
 
@@ -40,7 +40,7 @@ class LargeCluster:
             for number in range(nodes)
         ]
         coordinators = range(1, coordinators_for(groups) + 1)
-        self.cluster = ClusterFacts(1, SHARDS, LEVEL, coordinators=frozenset(coordinators))
+        self.cluster = ClusterFacts(1, SHARDS, CLUSTER_VERSION, coordinators=frozenset(coordinators))
         self.observer, self.now_s, self.down, self.leaders = Observer(0.0), 0.0, set(), {}
         policy = Policy(replicas, groups, next_gid=groups + 1, next_assignment=1_000_000)
         self.table = Table().after(Change("", policy, tuple(self.nodes)))
@@ -86,10 +86,12 @@ class LargeCluster:
             leader = next(each for each in (self.leaders[group], *range(len(rows))) if each not in unheard)
             for row in rows:
                 view = LeaderView(membership, 1, unheard, "", 1) if row.replica == leader else None
-                status = ReplicaStatus(1, LEVEL, None, False, view, leader)
+                status = ReplicaStatus(1, CLUSTER_VERSION, None, False, view, leader)
                 children[row.node].append(ChildReport(row.id, row.revision, store_of(row), status))
         return [
-            Report(node, b"", self.table.revision, PRESENT.name, LEVEL, True, 1 << 40, tuple(children[node.id]))
+            Report(
+                node, b"", self.table.revision, PRESENT.name, CLUSTER_VERSION, True, 1 << 40, tuple(children[node.id])
+            )
             for node in self.nodes
             if node.id not in self.down
         ]

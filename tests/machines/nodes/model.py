@@ -28,7 +28,7 @@ from raftkv.raft.membership import Membership, Seat
 from tests.machines.support import Controllers
 from tests.wire import PERMIT, PLACE, REGISTER
 
-LEVEL = 4
+CLUSTER_VERSION = 4
 DELAY_S = 40
 
 
@@ -54,7 +54,7 @@ class Model:
     def __init__(self, nodes=3, groups=1, replicas=3, zones="", seed=0):
         self.rng = random.Random(seed)
         self.controllers = Controllers(64)
-        self.controllers.machine.set_level(LEVEL)
+        self.controllers.machine.set_cluster_version(CLUSTER_VERSION)
         self.machines: list[Machine] = []
         self.memberships: dict[GroupId, Membership] = {}
         self.leaders: dict[GroupId, int] = {}
@@ -64,7 +64,7 @@ class Model:
         self.numbers: dict[int, int] = {}
         """The member IDs that nodes find in retired directories."""
         self.size_bytes = 0
-        self.level = LEVEL
+        self.cluster_version = CLUSTER_VERSION
         self.admits = True
         """Whether groups execute membership requests."""
         self.now_s = 0.0
@@ -87,7 +87,9 @@ class Model:
 
     def facts(self):
         machine = self.controllers.machine
-        cluster = ClusterFacts(machine.config_num, 64, self.level, coordinators=frozenset(machine.coordinators))
+        cluster = ClusterFacts(
+            machine.config_num, 64, self.cluster_version, coordinators=frozenset(machine.coordinators)
+        )
         return self.observer.observe(self.table, cluster, self.now_s)
 
     def commit(self, change):
@@ -193,7 +195,7 @@ class Model:
         children = []
         for row in self.rows(machine):
             leader, view = views.get(row.group, (None, None))
-            status = ReplicaStatus(1, LEVEL, None, False, view if leader == store_of(row) else None)
+            status = ReplicaStatus(1, CLUSTER_VERSION, None, False, view if leader == store_of(row) else None)
             status = status._replace(follows=-1 if view is None else self.leaders[row.group])
             child = ChildReport(row.id, row.revision, store_of(row), status if self._runs(row) else None)
             child = child._replace(fault=self.faults.get(row.id, Fault.NONE), is_starting=row.id in self.starting)
@@ -202,7 +204,9 @@ class Model:
             if row.state is not AssignmentState.DELETING:
                 children.append(child._replace(is_stopped=not row.is_live, size_bytes=self.size_bytes))
         revision = self.table.revision
-        report = Report(machine.node, machine.boot, revision, "0.5.0", LEVEL, machine.is_seed, machine.free_bytes, ())
+        report = Report(
+            machine.node, machine.boot, revision, "0.5.0", CLUSTER_VERSION, machine.is_seed, machine.free_bytes, ()
+        )
         return report._replace(
             children=tuple(children), replicas_max=machine.replicas_max, replaces_previous=machine.replaces_previous
         )

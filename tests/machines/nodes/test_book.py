@@ -7,8 +7,8 @@ import pytest
 
 from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.results import BAD_REQUEST, BUSY, GROUP_EXISTS
+from raftkv.protocol.cluster_versions import DELETED_GROUPS_VERSION
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, Group, GroupId, GroupState
 from tests.machines.nodes.model import Model
 from tests.wire import FOUND, JOIN, LOCATE, LOSE, PLACE, REGISTER
@@ -96,11 +96,11 @@ def test_lost_coordinators_are_succeeded_and_cannot_register_again():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("level", "published"), [(DELETED_GROUPS_LEVEL - 1, [2, 3]), (DELETED_GROUPS_LEVEL, [])])
-def test_the_addresses_of_deleted_groups_are_no_longer_published(level, published):
+@pytest.mark.parametrize(("level", "published"), [(DELETED_GROUPS_VERSION - 1, [2, 3]), (DELETED_GROUPS_VERSION, [])])
+def test_the_addresses_of_deleted_groups_are_no_longer_published(cluster_version, published):
     model = Model(3, 3).settle()
     controllers = model.controllers
-    controllers.machine.set_level(level)
+    controllers.machine.set_cluster_version(cluster_version)
 
     def send(*fields):
         return controllers.run_one(controllers.client.command(*fields, shard=-1))

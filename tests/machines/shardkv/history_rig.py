@@ -9,7 +9,7 @@ from raftkv.machines.shardkv.changes.history import History, position_after
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests import wire as op
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, one_group
 
@@ -26,9 +26,9 @@ def records(history: History, position: int = 0) -> list[Any]:
 class Group(Replica[KvMachine]):
     """Group 1, in a cluster whose shards all belong to `owner` at first. Its client writes to shard 0."""
 
-    def __init__(self, shards: int = 1, level: int = PRESENT.highest, owner: int = 1) -> None:
+    def __init__(self, shards: int = 1, cluster_version: int = PRESENT.highest, owner: int = 1) -> None:
         super().__init__(KvMachine(1))
-        self.machine.set_level(level)
+        self.machine.set_cluster_version(cluster_version)
         self.history = self.machine.shards.history
         self.history.floor = position_after(0)
         self.client = Client(1, shards=1, timestamp_ms=10)

@@ -29,7 +29,7 @@ class Filled(Group):
 
     def __init__(self, keys: list[bytes] = ALL) -> None:
         super().__init__(1, 1, 2)
-        self.machine.set_level(3)
+        self.machine.set_cluster_version(3)
         self.client = Client(1)
         self.run(*(self.client.command(op.PUT, key, b"v", None) for key in keys))
 

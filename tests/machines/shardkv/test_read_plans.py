@@ -4,8 +4,8 @@ from contextlib import suppress
 
 import pytest
 
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import PRESENT
 from tests.machines.streams import known_commands, kv_entries, new_kv
 
 
@@ -13,7 +13,7 @@ from tests.machines.streams import known_commands, kv_entries, new_kv
 def test_planning_has_no_effect(seed):
     planned, plain, rows = new_kv(), new_kv(), 0
     for replica in (planned, plain):
-        replica.machine.set_level(PRESENT.highest)
+        replica.machine.set_cluster_version(PRESENT.highest)
     for entry in kv_entries(seed, 150, PRESENT.highest):
         commands = known_commands(planned.machine, entry)
         plan = planned.machine.plan_reads(commands, entry.timestamp_ms)

@@ -28,7 +28,7 @@ OPEN = [op.RESTORE_OPEN, 1, True]
 def group(*commands: list[Any], config: ShardMap | None = None) -> Replica[KvMachine]:
     """A group that has applied the commands, and has been restarted after each."""
     replica = kv_replica(config=config)
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     for command in commands:
         assert replica.run_one(command)[0] == OK
         replica.machine.load(replica.engine)

@@ -89,7 +89,7 @@ async def wait_for_step(client: Controllers, what: str, shard: int, config_num: 
     await _wait(client, what, [shard], timeout_s, "", config_num)
 
 
-async def wait_for_level(
+async def wait_for_cluster_version(
     client: Controllers, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
 ) -> str | None:
     """Wait until the daemons of new groups have reached the cluster version. Return a warning if they haven't.
@@ -107,14 +107,18 @@ async def wait_for_level(
         poller.raise_refusal()
         answers = of_controllers | of_groups
         members = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
-        levels = {address: answer["level"] for address, answer in members.items()}
-        behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]
+        cluster_versions = {address: answer["level"] for address, answer in members.items()}
+        behind = [
+            address
+            for address in addresses
+            if address in cluster_versions and cluster_versions[address] < max(cluster_versions.values())
+        ]
         if not behind:
             return None
         if members.keys() >= set(addresses) and loop.time() < deadline_s:
             await asyncio.sleep(POLL_S)
             continue
-        reasons = (members[address].get("level_waits_for") for address in behind)
+        reasons = (members[address].get("cluster_version_waits_for") for address in behind)
         reason = next(filter(None, reasons), f"{behind[0]} is behind")
         return f"a group has not reached the cluster version yet and will catch up automatically: {reason}"
 

@@ -16,9 +16,9 @@ from raftkv.cli.ctl.nodes.report import refusals, troubles
 from raftkv.cli.ctl.status.notices import (
     authentication_of,
     certificates_of,
+    cluster_versions_of,
     disks_of,
     hazards_of,
-    levels_of,
     note_backups,
     retention_of,
 )
@@ -118,7 +118,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     if shard_map is not None and not shard_map.groups:
         warnings.append(NO_GROUP_YET if is_managed(answers) else NO_GROUP_JOINED)
     notices += expiring
-    notices += levels_of(answers, len(replicas), problems, warnings)
+    notices += cluster_versions_of(answers, len(replicas), problems, warnings)
     mode, lines = authentication_of({replica.address: answers.get(replica.address) for replica in replicas})
     if not is_managed(answers):
         warnings += disks_of(answers)

@@ -10,8 +10,8 @@ from raftkv.cli.ctl.status.shard_health import RESTORING
 from raftkv.client.admin.status import UNFORMED, Answers, leader_of, responding
 from raftkv.machines.nodes.facts import low_space
 from raftkv.machines.placement import host_of
-from raftkv.protocol.levels import FLOOR
-from raftkv.protocol.replies.nodes import STOPS_AT_SECURE_LEVEL, by_hazard
+from raftkv.protocol.cluster_versions import FLOOR
+from raftkv.protocol.replies.nodes import STOPS_AT_SECURE_VERSION, by_hazard
 from raftkv.protocol.security.certificates import Expiry, expiry_of
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def certificates_of(answers: Answers) -> list[str]:
 def hazards_of(answers: Answers) -> list[str]:
     """Return a warning for each unsafe setting, with the daemons that have it."""
     found = [(at, each["exposure"]["unsafe"]) for at, each in responding(answers).items() if "exposure" in each]
-    return [f"{line}; {STOPS_AT_SECURE_LEVEL}" for line in by_hazard(found)]
+    return [f"{line}; {STOPS_AT_SECURE_VERSION}" for line in by_hazard(found)]
 
 
 def retention_of(leaders: Iterable[StatusReply]) -> list[str]:
@@ -100,7 +100,7 @@ def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str
     return [f"this client: {warning}; renew it"] if warning else []
 
 
-def levels_of(answers: Answers, daemons: int, problems: list[str], warnings: list[str]) -> list[str]:
+def cluster_versions_of(answers: Answers, daemons: int, problems: list[str], warnings: list[str]) -> list[str]:
     """Return notices about the cluster version (`level`).
 
     There is a line for each group that can't reach the controllers' version yet, and one if an upgrade is possible.
@@ -109,16 +109,20 @@ def levels_of(answers: Answers, daemons: int, problems: list[str], warnings: lis
     """
     replies = responding(answers).values()
     supported = [answer["levels"] for answer in replies]
-    levels = max(supported, key=len, default=[""])
+    cluster_versions = max(supported, key=len, default=[""])
     controllers = [answer for answer in replies if answer["role"] == "controller" and answer["state"] != UNFORMED]
     current = max((answer["level"] for answer in controllers), default=0)
     for answer in replies:
         if len(answer["levels"]) <= current:
             problems.append(
                 f"{answer['address']} runs release {answer['version']}, and the cluster is at level {current}: "
-                f"restart it with release {levels[current]} or a later one"
+                f"restart it with release {cluster_versions[current]} or a later one"
             )
-    lines = [f"the level waits: {answer['level_waits_for']}" for answer in replies if answer.get("level_waits_for")]
+    lines = [
+        f"the level waits: {answer['cluster_version_waits_for']}"
+        for answer in replies
+        if answer.get("cluster_version_waits_for")
+    ]
     if current < FLOOR.number:
         if any(answer["levels"][-1] == FLOOR.release for answer in controllers):  # later releases raise it themselves
             warnings.append(
@@ -126,10 +130,10 @@ def levels_of(answers: Answers, daemons: int, problems: list[str], warnings: lis
                 f"{FLOOR.number}: run `raftkv-ctl upgrade` with {FLOOR.release} first, or with a later release if a "
                 "daemon already runs that"
             )
-    elif current < len(levels) - 1:
-        upgraded = sum(len(each) == len(levels) for each in supported)
+    elif current < len(cluster_versions) - 1:
+        upgraded = sum(len(each) == len(cluster_versions) for each in supported)
         lines.append(
-            f"level {len(levels) - 1} is waiting: {upgraded} of {daemons} daemons run release {levels[-1]} or a later "
+            f"level {len(cluster_versions) - 1} is waiting: {upgraded} of {daemons} daemons run release {cluster_versions[-1]} or a later "
             "one; `raftkv-ctl Upgrade` goes there when all do"
         )
     return lines

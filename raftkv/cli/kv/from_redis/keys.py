@@ -12,7 +12,7 @@ from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.from_redis.server import CHANGING, Command, MayBeUnknown, MayFail, Server
 from raftkv.cli.output.results import count
 from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET, STREAM, STRING, TYPE_NAMES
-from raftkv.protocol.levels import DATABASES_PREFIX
+from raftkv.protocol.cluster_versions import DATABASES_PREFIX
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from raftkv.redis.execution.databases import DATABASES, PREFIXES
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftkv.cli.ctl.shards.migration_wait import wait_for_level
+from raftkv.cli.ctl.shards.migration_wait import wait_for_cluster_version
 from raftkv.cli.ctl.status.command import coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.output.printers import note
@@ -110,7 +110,7 @@ async def wait_until_served(
             ) from None
         if is_new or joining:
             addresses = [process.addr for process in state.processes]
-            if behind := await wait_for_level(controllers, state.controllers, addresses, timeout_s):
+            if behind := await wait_for_cluster_version(controllers, state.controllers, addresses, timeout_s):
                 note(f"raftkv: {behind}")
         for process in unadmitted:
             try:

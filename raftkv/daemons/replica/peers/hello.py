@@ -40,7 +40,7 @@ class OwnHello:
             purpose="peer",
             formed=formed,
             peers=sorted(self._options.peers),
-            level=store.level.number,
+            cluster_version=store.cluster_version.number,
             highest=store.release.highest,
             release=store.release.name,
             number=identity.number if formed else -1,

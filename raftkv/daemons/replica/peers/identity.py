@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
+from raftkv.protocol.cluster_versions import below_floor, too_old
 from raftkv.protocol.errors import BadVersion, ReplicaMustBeReplaced, WrongCluster, WrongPeer
-from raftkv.protocol.levels import below_floor, too_old
 from raftkv.protocol.limits import MEMBERS_MAX, PROTOCOL_VERSION
 from raftkv.protocol.messages import Hello
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.store import Store
 
@@ -164,11 +164,11 @@ class IdentityCheck:
 
     def _check_cluster_version(self, hello: Hello) -> None:
         """Raise WrongPeer if the peer's release is too old for the group. End the process if this replica's own is."""
-        level, mine = self._store.level, self._store.release
-        if hello.highest < level.number:
-            raise WrongPeer(too_old(str(hello), hello.release, level))
-        if hello.level > mine.highest:
-            self._fatal(too_old(self._options.name, mine.name, Level(hello.level, hello.release)))
+        cluster_version, mine = self._store.cluster_version, self._store.release
+        if hello.highest < cluster_version.number:
+            raise WrongPeer(too_old(str(hello), hello.release, cluster_version))
+        if hello.cluster_version > mine.highest:
+            self._fatal(too_old(self._options.name, mine.name, ClusterVersion(hello.cluster_version, hello.release)))
 
     def _unknown_text(self, hello: Hello) -> str:
         name = self._options.replica_name(hello.replica)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.transport import Transport
+from raftkv.protocol.cluster_versions import below_floor, too_old
 from raftkv.protocol.errors import WrongPeer
-from raftkv.protocol.levels import below_floor, too_old
 from raftkv.protocol.messages import Hello
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 from raftkv.storage.store import Store
 
 SILENT_MS = 2_000
@@ -35,8 +35,8 @@ class Versions:
         store = self._store
         if hello.highest < store.release.lowest:
             raise WrongPeer(below_floor(str(hello), hello.release, store.release))
-        if hello.highest < store.level.number:
-            raise WrongPeer(too_old(str(hello), hello.release, store.level))
+        if hello.highest < store.cluster_version.number:
+            raise WrongPeer(too_old(str(hello), hello.release, store.cluster_version))
 
     def known_by_all(self) -> int | None:
         """Return the highest cluster version that every member supports; None until each has sent a hello."""
@@ -45,7 +45,7 @@ class Versions:
             return None
         return min([self._store.release.highest, *(hellos[member].highest for member in others)])
 
-    def lagging(self, version: Level) -> str | None:
+    def lagging(self, version: ClusterVersion) -> str | None:
         """Return a message that names a member that is silent or doesn't support `version`; None if there is none."""
         directory = self._directory
         for peer in self._other_members():
@@ -78,7 +78,7 @@ class Versions:
         """Return what the operator must do before this replica can reach the floor; None if it needs no help."""
         release = self._store.release
         floor = release.floor
-        if self._store.identity.level.number >= floor.number:  # the entry is in the log, if not applied yet
+        if self._store.identity.cluster_version.number >= floor.number:  # the entry is in the log, if not applied yet
             return None
         if self._directory.too_old:
             return self._directory.too_old[min(self._directory.too_old)]

@@ -18,9 +18,9 @@ from pathlib import Path
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.process.fatal import Unsafe
 from raftkv.protocol.addresses import is_loopback, parse_address
+from raftkv.protocol.cluster_versions import SECURE_VERSION
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.levels import SECURE_LEVEL
-from raftkv.protocol.replies.nodes import OR_STAY_OPEN, STOPS_AT_SECURE_LEVEL, Hazards
+from raftkv.protocol.replies.nodes import OR_STAY_OPEN, STOPS_AT_SECURE_VERSION, Hazards
 from raftkv.protocol.replies.status import ExposureStatus
 from raftkv.protocol.transport.lookup import look_up
 
@@ -86,19 +86,19 @@ class Guard:
         if problem := self.creation_problem():
             self._fatal(Unsafe(problem))
 
-    def check(self, level: int, is_auth_on: bool) -> None:
+    def check(self, cluster_version: int, is_auth_on: bool) -> None:
         """End the process if it must not serve at this cluster version.
 
         The key's mode counts only the first time: otherwise one careless renewal would stop all daemons at once. A
         node judges it for its daemons, or each repair would then stop the node that gets the new replica.
         """
-        if level < SECURE_LEVEL or is_auth_on is self._passed_with:
+        if cluster_version < SECURE_VERSION or is_auth_on is self._passed_with:
             return
         judges_key = self._passed_with is None and self._options.supervision is None
         hazards = self.hazards() if judges_key else self._of_listeners(SECURE_A_RUNNING_CLUSTER)
         if problem := hazards.given(is_auth_on):
             first = "" if hazards.always else "; `auth on` needs running daemons, so set the variable first"
-            self._fatal(Unsafe(f"{self._name} can't serve at cluster version {level}: {problem}{first}"))
+            self._fatal(Unsafe(f"{self._name} can't serve at cluster version {cluster_version}: {problem}{first}"))
         self._passed_with = is_auth_on
 
     def status(self, is_auth_on: bool) -> ExposureStatus:
@@ -126,7 +126,7 @@ class Guard:
                 else "authentication; any client that can connect can read and delete all data",
             )
         if problem := self.hazards().given(is_auth_on):
-            log.warning("%s: %s: %s", self._name, STOPS_AT_SECURE_LEVEL, problem)
+            log.warning("%s: %s: %s", self._name, STOPS_AT_SECURE_VERSION, problem)
 
 
 def _public_key(key: ClusterKey | None) -> str:

@@ -95,14 +95,14 @@ class ExportRequests:
         Once this group is about to raise its version, it freezes no more shards for a destination that is below the new
         one. A shard that is already frozen may still migrate there.
         """
-        level = self._store.level.number
+        cluster_version = self._store.cluster_version.number
         if isinstance(request, ShardRelease):
             return
         if isinstance(request, ShardFreeze) and self._machine.shards.state(request.shard) is not ShardState.EXPORTING:
-            level = max(level, self._view.term.next_level)
-        if client.level < level:
+            cluster_version = max(cluster_version, self._view.term.next_cluster_version)
+        if client.cluster_version < cluster_version:
             raise Unavailable(
-                f"group {request.to_gid} is at level {client.level}: the shard waits until it is at {level}"
+                f"group {request.to_gid} is at level {client.cluster_version}: the shard waits until it is at {cluster_version}"
             )
 
     def _room(self) -> list[int]:

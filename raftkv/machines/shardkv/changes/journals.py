@@ -33,7 +33,7 @@ from raftkv.machines.shardkv.changes.journal_rows import (
     save_rules,
 )
 from raftkv.machines.txids import txid_ms
-from raftkv.protocol.levels import WHOLE_JOURNALS_LEVEL
+from raftkv.protocol.cluster_versions import WHOLE_JOURNALS_VERSION
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, RETAINED_PREFIXES_MAX
 from raftkv.protocol.parts import Write
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
@@ -126,7 +126,7 @@ class Journals:
 
     @property
     def keeps_values(self) -> bool:
-        return self._shards.level >= WHOLE_JOURNALS_LEVEL or self.kept_bytes < self.entry_bytes_max
+        return self._shards.cluster_version >= WHOLE_JOURNALS_VERSION or self.kept_bytes < self.entry_bytes_max
 
     def record(
         self, view: Overlay, shard: Shard, event: int, key: bytes, was: int, version: int, value: bytes, ttl_ms: int

@@ -22,8 +22,8 @@ from raftkv.machines.records import Found, Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
 from raftkv.protocol import errors
+from raftkv.protocol.cluster_versions import REBUILD_VERSION, WHOLE_TXN_VERSION
 from raftkv.protocol.error_texts import IS_DAMAGED
-from raftkv.protocol.levels import REBUILD_LEVEL, WHOLE_TXN_LEVEL
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class CollectionRows:
 
         A transaction that fills an entry alone isn't refused, or every retry would conflict.
         """
-        return not self.is_entry_full or (budget.work_bytes > 0 and self._shards.level >= WHOLE_TXN_LEVEL)
+        return not self.is_entry_full or (budget.work_bytes > 0 and self._shards.cluster_version >= WHOLE_TXN_VERSION)
 
     def run(
         self,
@@ -85,7 +85,9 @@ class CollectionRows:
         """Apply operations to a working copy of the key, which holds `found`. Raise TooLarge or BadRequest."""
         kind, value = (ABSENT, b"") if found.value is None else (found.kind, found.value)
         try:
-            editor = Editor(kind, value, partial(_fetch, rows, shard, key, value), self._shards.level >= REBUILD_LEVEL)
+            editor = Editor(
+                kind, value, partial(_fetch, rows, shard, key, value), self._shards.cluster_version >= REBUILD_VERSION
+            )
             draft = Draft(key, editor, found.expires_ms)
             for operation in operations:
                 draft.replies.append(editor.apply(operation, budget))

@@ -51,7 +51,7 @@ from raftkv.machines.shardkv.keys.delete_marks import (
 )
 from raftkv.machines.shardkv.keys.expiry import HELD_MS, ExpiryIndex
 from raftkv.protocol import errors
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.cluster_versions import COLLECTIONS_VERSION
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.replies.journals import NOT_KEPT, WAS_ABSENT, WAS_COLLECTION, WAS_EXPIRED, WAS_STRING
 from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE, PUT, TTL
@@ -531,7 +531,7 @@ class Keyspace:
         journals.record(view, shard, kind, key, was, _version_in(row), value, ttl_ms)
 
     def _trace_delete(self, view: Overlay, shard: Shard, key: bytes, version: int) -> None:
-        if self._shards.level >= COLLECTIONS_LEVEL:
+        if self._shards.cluster_version >= COLLECTIONS_VERSION:
             mark_deleted(view, shard, self._shards.count, key, version)
         elif shard.delete_traces is None:  # the shard may have come from a group that was upgraded earlier
             forget_marks(view, shard)

@@ -42,7 +42,7 @@ from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.machines.shardkv.migration.recent_changes import RecentChanges
 from raftkv.machines.shardkv.shards import META_KEY_BYTES, Shard, Shards
 from raftkv.protocol import errors
-from raftkv.protocol.levels import MIGRATION_LEVEL
+from raftkv.protocol.cluster_versions import MIGRATION_VERSION
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import VALUE, ReadPlan
 
@@ -131,7 +131,7 @@ class Exports:
         recent.evict(RECENT_BYTES_MAX // len(self._recent))
         if rows > change_list.rows:
             self._save(view, shard, change_list._replace(rows=rows, size_bytes=size_bytes))
-        if self._shards.level >= MIGRATION_LEVEL:
+        if self._shards.cluster_version >= MIGRATION_VERSION:
             too_long = rows > LONG_CHANGE_LIST_ROWS_MAX or size_bytes > LONG_CHANGE_LIST_BYTES_MAX
         else:
             too_long = rows > CHANGE_LIST_ROWS_MAX or size_bytes > CHANGE_LIST_BYTES_MAX

@@ -115,8 +115,8 @@ class ShardLocks:
 
     __slots__ = ("deadlines", "explicit", "fences", "held", "prepared", "readers", "scanned", "voted_ms", "writers")
 
-    def __init__(self, level: int) -> None:
-        self.deadlines: dict[bytes, int] | None = None if level == 0 else {}
+    def __init__(self, cluster_version: int) -> None:
+        self.deadlines: dict[bytes, int] | None = None if cluster_version == 0 else {}
         self.prepared: dict[bytes, Prepared] = {}
         self.writers: dict[bytes, bytes] = {}
         self.readers: dict[bytes, set[bytes]] = {}
@@ -184,9 +184,9 @@ class ShardLocks:
 
     # ---- changes
 
-    def raise_level(self, level: int) -> None:
+    def raise_cluster_version(self, cluster_version: int) -> None:
         """Adapt to the cluster version: from version 1 on, all explicit locks of a transaction share one deadline."""
-        if level and self.deadlines is None:
+        if cluster_version and self.deadlines is None:
             self.deadlines = {}
             for lock in self.explicit.values():
                 self._raise_deadline(lock)
@@ -248,9 +248,9 @@ class ShardLocks:
                     del self.deadlines[lock.txid]
 
 
-def load_locks(view: Overlay | StorageEngine, shard: Shard, level: int) -> ShardLocks:
+def load_locks(view: Overlay | StorageEngine, shard: Shard, cluster_version: int) -> ShardLocks:
     """Return the locks of a shard, read from its rows."""
-    locks = ShardLocks(level)
+    locks = ShardLocks(cluster_version)
     for txid, row in _rows(view, shard, KIND_PREPARED):
         locks.prepare(txid, unpack_prepared(row))
     for key, row in _rows(view, shard, KIND_LOCK):

@@ -35,7 +35,6 @@ from raftkv.machines.commands.transactions import (
     TxnVote,
 )
 from raftkv.machines.key_ranges import ranges_of
-from raftkv.machines.leveled import on
 from raftkv.machines.records import Found, has_operations, item_from_wire
 from raftkv.machines.results import (
     ABORTED,
@@ -83,7 +82,8 @@ from raftkv.machines.shardkv.transactions.locks import (
 from raftkv.machines.shardkv.transactions.range_checks import RangeChecks
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txids import txid_ms
-from raftkv.protocol.levels import VOTES_LEVEL
+from raftkv.machines.versioned import on
+from raftkv.protocol.cluster_versions import VOTES_VERSION
 from raftkv.protocol.parts import Part, Write
 from raftkv.protocol.runtime.long_work import note_work
 
@@ -184,11 +184,11 @@ class Participants:
             self._fences[unpack_gid(key[len(FENCE_PREFIX) :])] = unpack_u64(row)
         for shard in self._shards.here.values():
             if shard.state != ShardState.IMPORTING:
-                shard.locks = load_locks(engine, shard, self._shards.level)
+                shard.locks = load_locks(engine, shard, self._shards.cluster_version)
 
     def arrived(self, view: Overlay, shard: Shard) -> None:
         """Load the locks of a shard that has just been imported, from its imported rows."""
-        shard.locks = load_locks(view, shard, self._shards.level)
+        shard.locks = load_locks(view, shard, self._shards.cluster_version)
         self._explicit_as_of = -1
         self.seal_votes(view, [shard])
 
@@ -340,7 +340,7 @@ class Participants:
 
         The keys belong to shard `number`, which must be served here.
         """
-        if self._shards.level == 0 or self.explicit_locks + len(keys) <= LOCKS_MAX:
+        if self._shards.cluster_version == 0 or self.explicit_locks + len(keys) <= LOCKS_MAX:
             return None
         known = self._shards.serving[number].locks.explicit
         if self.explicit_locks + sum(1 for key in keys if key not in known) <= LOCKS_MAX:
@@ -475,7 +475,11 @@ class Participants:
         known = self.outcome(view, shard, txid)
         if known is not None:
             return [number, YES if known.committed else NO, known.revision]
-        if self._shards.level >= VOTES_LEVEL and not self.holds_locks(number, txid) and self.is_expired(shard, txid):
+        if (
+            self._shards.cluster_version >= VOTES_VERSION
+            and not self.holds_locks(number, txid)
+            and self.is_expired(shard, txid)
+        ):
             return [number, FORGOTTEN, 0]  # it may have committed here, so a tombstone could be false
         self._finish(view, shard, txid, None)
         return [number, NO, 0]
@@ -610,7 +614,7 @@ class Participants:
 
     def _sweep(self, view: Overlay) -> None:
         prefixes = [shard.prefix + KIND_OUTCOME for _, shard in sorted(self._shards.serving.items())]
-        self.sweep_pending = sweep(view, prefixes, self._horizon_ms, self._shards.level, self._is_garbage)
+        self.sweep_pending = sweep(view, prefixes, self._horizon_ms, self._shards.cluster_version, self._is_garbage)
 
     def _is_garbage(self, txid: bytes, row: bytes) -> bool:
         outcome = unpack_outcome(row)

@@ -84,8 +84,8 @@ def test_a_malformed_change_is_audited_as_failed(rig: SecureRig, is_relayed: boo
 def test_a_request_is_audited_with_its_fields_or_as_malformed(rig: SecureRig) -> None:
     channel = rig.open(rig.leader(rig.controllers), rig.user("root", "admin"))
     rig.logged.clear()
-    for level in (1, "1"):
-        rig.ask(channel, (Verb.LEVEL, [level]))
+    for cluster_version in (1, "1"):
+        rig.ask(channel, (Verb.LEVEL, [cluster_version]))
     done, failed = essentials(rig.audited())
     assert done == {"event": "change", "user": "root", "operation": "upgrade", "level": 1, "result": "ok"}
     assert (

@@ -10,9 +10,9 @@ import pytest
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.process.fatal import Unsafe
 from raftkv.daemons.server.access.exposure import Guard, with_exposed
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import BadRequest, Unavailable
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.replies.nodes import Supervision
 from raftkv.protocol.users import Mode
 from tests.daemons.server.access.rig import KEY, SecureRig, daemon_of
@@ -25,9 +25,9 @@ EXPOSED = {"exposed": ("10.0.0.1:1",)}
 WITH_SECRETS = {**EXPOSED, "tls": NO_CIPHER, "tls_clients": "optional", "cluster_key": KEY}
 
 
-def exit_of(options, level, is_auth_on):
+def exit_of(options, cluster_version, is_auth_on):
     said = []
-    Guard("it", options, said.append).check(level, is_auth_on)
+    Guard("it", options, said.append).check(cluster_version, is_auth_on)
     assert all(type(text) is Unsafe for text in said)
     return "".join(said)
 
@@ -134,8 +134,8 @@ def restart_all(rig, **settings):
     rig.wait_ready()
 
 
-def levels(rig):
-    return {daemon_of(process).store.level.number for process in rig.cluster.daemons}
+def cluster_versions(rig):
+    return {daemon_of(process).store.cluster_version.number for process in rig.cluster.daemons}
 
 
 def exit_after_restart(rig, process, **settings):
@@ -145,7 +145,7 @@ def exit_after_restart(rig, process, **settings):
 
 
 def test_the_controllers_refuse_an_upgrade_that_would_stop_a_daemon_of_any_role():
-    with SecureRig("off", servers=1, controllers=3, coordinators=1, level=5) as rig:
+    with SecureRig("off", servers=1, controllers=3, coordinators=1, cluster_version=5) as rig:
         restart_all(rig, **EXPOSED)
         assert rig.log.count("without authentication") == len(rig.cluster.daemons)
         exposed = list(rig.cluster.daemons)
@@ -153,18 +153,18 @@ def test_the_controllers_refuse_an_upgrade_that_would_stop_a_daemon_of_any_role(
             with pytest.raises(BadRequest, match="without TLS") as refusal:
                 rig.do(rig.controllers_as(KEY).raise_level(6))
             assert [each for each in rig.cluster.daemons if each.options.address in str(refusal.value)] == exposed
-            assert levels(rig) == {5}
+            assert cluster_versions(rig) == {5}
             rig.restart_with(exposed.pop(0), insecure=True)
             rig.wait_ready()
         rig.do(rig.controllers_as(KEY).raise_level(6))
-        rig.wait_until(lambda: levels(rig) == {6}, "version 6")
+        rig.wait_until(lambda: cluster_versions(rig) == {6}, "version 6")
         for process in rig.cluster.daemons:
             assert "can't serve at cluster version 6" in exit_after_restart(rig, process, insecure=False)
 
 
 @pytest.mark.parametrize(("level", "may_run"), [(5, True), (6, False)])
-def test_an_exposed_daemon_with_a_new_disk_runs_only_below_version_6(level, may_run):
-    with SecureRig("off", controllers=3, level=level) as rig:
+def test_an_exposed_daemon_with_a_new_disk_runs_only_below_version_6(cluster_version, may_run):
+    with SecureRig("off", controllers=3, cluster_version=cluster_version) as rig:
         for group in rig.cluster.groups:
             process = rig.follower(group)
             rig.end(process, "lose_disk")

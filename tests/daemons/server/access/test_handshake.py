@@ -15,7 +15,7 @@ from raftkv.protocol.frames import LENGTH
 from raftkv.protocol.limits import HELLO_BYTES_MAX, HELLO_TIMEOUT_S, LOGIN_FAILURES_MAX, LOGIN_TIMEOUT_S
 from raftkv.protocol.messages import (
     HELLO_ITEMS,
-    HELLO_ITEMS_OF_LEVEL_0,
+    HELLO_ITEMS_OF_CLUSTER_VERSION_0,
     KIND_HELLO_REPLY,
     KIND_REFUSED,
     KIND_REPLY,
@@ -111,10 +111,10 @@ def test_a_request_inside_the_hello_is_checked_like_any_other(rig: SecureRig) ->
     assert kinds(replies(monitor, request=b"\xc1")) == [KIND_HELLO_REPLY, KIND_REFUSED]
 
 
-@pytest.mark.parametrize("items", [HELLO_ITEMS_OF_LEVEL_0, HELLO_ITEMS, None], ids=["short", "full", "admin"])
+@pytest.mark.parametrize("items", [HELLO_ITEMS_OF_CLUSTER_VERSION_0, HELLO_ITEMS, None], ids=["short", "full", "admin"])
 @pytest.mark.parametrize(("role", "purpose"), [("controller", "client"), ("shardkv", "peer"), ("client", "peer")])
 def test_a_daemons_hello_needs_the_key(rig: SecureRig, role: str, purpose: str, items: int | None) -> None:
-    hello = Hello(role=role, purpose=purpose, gid=1, replica=1, address="elsewhere:1", level=9, highest=9)
+    hello = Hello(role=role, purpose=purpose, gid=1, replica=1, address="elsewhere:1", cluster_version=9, highest=9)
     hello.credentials = None if items else rig.user("root", "admin")
     wire = wire_to(rig)
     assert kinds(wire.send(hello_array(hello)[:items], STATUS)) == [KIND_REFUSED]
@@ -133,7 +133,7 @@ def test_a_hello_that_is_too_deep_to_encode_again_is_refused(rig: SecureRig) -> 
 
 def anonymous(rig: SecureRig) -> Wire:
     wire = wire_to(rig)
-    assert kinds(wire.send(hello_array(Hello())[:HELLO_ITEMS_OF_LEVEL_0])) == [KIND_HELLO_REPLY]
+    assert kinds(wire.send(hello_array(Hello())[:HELLO_ITEMS_OF_CLUSTER_VERSION_0])) == [KIND_HELLO_REPLY]
     return wire
 
 
@@ -178,7 +178,7 @@ def test_closed_connections_leave_no_login(rig: SecureRig) -> None:
     [
         encode_refused(ReplicaMustBeReplaced("go away")),
         encode_refused(WrongCluster(b"a" * 16, b"b" * 16)),
-        encode_hello_reply(Hello(role="shardkv", gid=1, replica=1, purpose="peer", level=9, highest=9)),
+        encode_hello_reply(Hello(role="shardkv", gid=1, replica=1, purpose="peer", cluster_version=9, highest=9)),
     ],
     ids=["must be replaced", "another cluster", "a later version"],
 )

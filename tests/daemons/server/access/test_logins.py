@@ -272,8 +272,13 @@ def test_a_forwarded_read_that_waits_for_a_revocation_is_refused() -> None:
 def test_a_relay_ignores_the_cluster_version_in_a_clients_hello() -> None:
     with SecureRig(servers=2) as rig:
         user, follower = rig.user("app", "read"), rig.follower(rig.group)
-        for level in (0, 1, 99):
-            assert rig.ask(rig.open(follower, user, level=level, highest=level), relayed(GET)) == ABSENT
+        for cluster_version in (0, 1, 99):
+            assert (
+                rig.ask(
+                    rig.open(follower, user, cluster_version=cluster_version, highest=cluster_version), relayed(GET)
+                )
+                == ABSENT
+            )
         assert len(daemon_of(follower).member.relay._dialling) == 1
 
 

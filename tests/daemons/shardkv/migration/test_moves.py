@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.daemons.remote.group_calls import GroupCalls
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.errors import Unavailable
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.requests.migration import ShardFreeze, ShardList, ShardRequest
 from tests.acceptance.kv_rig import Rig
@@ -14,16 +14,18 @@ from tests.acceptance.kv_rig import Rig
 
 @pytest.mark.long
 @pytest.mark.parametrize("level", range(PRESENT.highest))
-def test_a_group_at_a_lower_cluster_version_gets_no_shard(level: int) -> None:
+def test_a_group_at_a_lower_cluster_version_gets_no_shard(cluster_version: int) -> None:
     """Its replicas may be downgraded to the earlier release, which can't read the shard's rows."""
     with Rig(3, 1) as rig:
         leader = rig.leader().daemon
         assert leader is not None
-        rig.wait_until(lambda: leader.store.level.number == PRESENT.highest, "the group's level")
+        rig.wait_until(lambda: leader.store.cluster_version.number == PRESENT.highest, "the group's level")
         addresses = list(rig.group.addresses.values())
 
         async def ask(request: ShardRequest) -> str:
-            calls = GroupCalls(lambda: Hello(role="shardkv", gid=2, level=level, highest=PRESENT.highest))
+            calls = GroupCalls(
+                lambda: Hello(role="shardkv", gid=2, cluster_version=cluster_version, highest=PRESENT.highest)
+            )
             try:
                 await calls.ask(1, addresses, request)
             except Unavailable as refusal:
@@ -33,6 +35,6 @@ def test_a_group_at_a_lower_cluster_version_gets_no_shard(level: int) -> None:
             return "it is answered"
 
         clerk = rig.clerk()
-        refusal = f"group 2 is at level {level}: the shard waits until it is at {PRESENT.highest}"
+        refusal = f"group 2 is at level {cluster_version}: the shard waits until it is at {PRESENT.highest}"
         for request in (ShardList(0, 2, 2, 1), ShardFreeze(0, 2, 2, 1, 1, 0)):
             assert refusal in clerk.do(ask(request))

@@ -13,7 +13,7 @@ from tests.wire import TXN_DECIDE, TXN_VOTE, CoordinateOp
 
 def test_doubt_is_never_sent_for_a_vote(monkeypatch):
     replica, asked = group(), []
-    replica.machine.set_level(2)
+    replica.machine.set_cluster_version(2)
     replica.run_one([TXN_VOTE, A, 7, 1, [S1, 0], [part(ONE, b"a")]])
     replica.run_one([TXN_VOTE, B, 8, 1, [S2, 0], [part(TWO, b"b")]])
 

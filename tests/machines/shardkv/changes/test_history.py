@@ -25,7 +25,7 @@ from raftkv.machines.shardkv.changes.history import (
     position_after,
 )
 from raftkv.machines.shardkv.keys.clearing import FEW_KEYS_MAX
-from raftkv.protocol.levels import FENCES_LEVEL
+from raftkv.protocol.cluster_versions import FENCES_VERSION
 from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from tests import wire as op
 from tests.machines.shardkv.history_rig import Group, commit, put, records
@@ -130,9 +130,11 @@ def test_migrations_and_restores_record_only_markers() -> None:
     ]
 
 
-@pytest.mark.parametrize(("level", "version"), [(FENCES_LEVEL - 1, 1), (FENCES_LEVEL, revision_after(5000) + 1)])
-def test_the_first_version_of_a_recreated_shard_depends_on_the_cluster_version(level: int, version: int) -> None:
-    group = Group(level=level)
+@pytest.mark.parametrize(("level", "version"), [(FENCES_VERSION - 1, 1), (FENCES_VERSION, revision_after(5000) + 1)])
+def test_the_first_version_of_a_recreated_shard_depends_on_the_cluster_version(
+    cluster_version: int, version: int
+) -> None:
+    group = Group(cluster_version=cluster_version)
     assert [record[0] for record in group.recorded(put(b"a"), put(b"a"))] == [1, 2]
     group.run(config_command(ShardMap(2, (0,), {}, given_up_ms=5000)))
     group.assign(1)

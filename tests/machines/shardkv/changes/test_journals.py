@@ -74,7 +74,7 @@ class Retaining(Group):
     def restart(self):
         self.machine = KvMachine(1)
         self.machine.load(self.engine)
-        self.machine.set_level(5)
+        self.machine.set_cluster_version(5)
 
 
 def vote(txid, *writes):
@@ -197,10 +197,10 @@ def test_unconfirmed_rule_cannot_be_read_and_its_changes_end_up_below_the_floor(
 
 
 @pytest.mark.parametrize(("level", "last"), [(5, (NOT_KEPT, 0)), (6, (WAS_STRING, 100))])
-def test_only_version_5_drops_old_values_beyond_the_budget(monkeypatch, level, last):
+def test_only_version_5_drops_old_values_beyond_the_budget(monkeypatch, cluster_version, last):
     monkeypatch.setattr(journals, "JOURNAL_ENTRY_BYTES_MAX", 250)
     group, keys = Retaining(), [b"a%d" % number for number in range(5)]
-    group.machine.set_level(level)
+    group.machine.set_cluster_version(cluster_version)
     group.run(*(put(key, bytes(100)) for key in keys))
     deleted = group.journaled(commit([[key, None] for key in keys[:4]]))
     assert [(was, len(value)) for _, _, was, _, value in deleted] == [(WAS_STRING, 100)] * 3 + [last]

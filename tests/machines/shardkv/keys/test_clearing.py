@@ -22,7 +22,7 @@ class Filled(Group):
 
     def __init__(self) -> None:
         super().__init__(1, 1, 2)
-        self.machine.set_level(1)
+        self.machine.set_cluster_version(1)
         self.client = Client(1)
         self.run(*(self.client.command(PUT, key, b"v", None) for key in KEYS))
 

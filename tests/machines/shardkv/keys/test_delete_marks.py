@@ -82,7 +82,7 @@ def test_a_delete_before_the_upgrade_is_noticed() -> None:
     kv = Kv(1)
     aborts = watch(kv)
     churn(kv, [KEY])
-    kv.machine.set_level(2)
+    kv.machine.set_cluster_version(2)
     later = watch(kv)
     churn(kv, UNRELATED[:5])
     kv.restart()
@@ -93,7 +93,7 @@ def test_a_delete_at_a_group_that_is_not_upgraded_yet_is_noticed() -> None:
     kv = Kv()
     churn(kv, UNRELATED[:5])
     aborts = watch(kv)
-    kv.machine.set_level(1)  # which the next group takes over
+    kv.machine.set_cluster_version(1)  # which the next group takes over
     kv.migrate()
     churn(kv, [KEY])
     assert aborts()
@@ -120,7 +120,7 @@ def test_no_write_is_ever_missed(seed: int) -> None:
     for step in range(600):
         key, choice = rng.choice(KEYS), rng.random()
         if step == 100:
-            kv.machine.set_level(2)
+            kv.machine.set_cluster_version(2)
         if choice < 0.2:
             watches[key] = watch(kv, key)
             written.discard(key)
@@ -138,7 +138,7 @@ def test_no_write_is_ever_missed(seed: int) -> None:
 
 def test_a_large_slice_with_a_few_recent_keys_aborts_only_their_watches() -> None:
     kv = Kv()
-    kv.group.machine.set_level(3)
+    kv.group.machine.set_cluster_version(3)
     kv.group.run(*[[SET, SHARD, key, b"v", 0, 0] for key in UNRELATED[1:200]])
     aborts = [watch(kv, key) for key in (KEY, UNRELATED[0])]
     kv.group.run_one([SET, SHARD, UNRELATED[0], b"v", 0, 0])

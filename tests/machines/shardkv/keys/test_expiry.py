@@ -101,7 +101,7 @@ def test_a_key_expires_exactly_at_its_expiry_time() -> None:
 def test_expire_if_changes_the_expiry_without_resending_the_value() -> None:
     kv = Kv()
     assert kv.run(EXPIRE_IF, KEY, None, 100)[0] == errors.BadRequest.code  # at cluster version 0
-    kv.replica.machine.set_level(1)
+    kv.replica.machine.set_cluster_version(1)
     assert kv.run(EXPIRE_IF, KEY, None, 100) == [VERSION_MISMATCH, 0], "it isn't there"
     kv.put(KEY, b"v", 100)
     assert kv.run(EXPIRE_IF, KEY, 7, 900) == [VERSION_MISMATCH, 1]

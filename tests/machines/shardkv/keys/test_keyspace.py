@@ -24,7 +24,7 @@ from raftkv.machines.shardkv.keys.keyspace import Keyspace
 from raftkv.machines.shardkv.keys.writes import Writes
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.storage.engine import Overlay
 from tests import wire as op
 from tests.machines import support
@@ -102,7 +102,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
     patch.setattr(support, "Overlay", Recording)
     patch.setattr(clearing, "FEW_KEYS_MAX", 1)
     replica, client = kv_replica(config=one_group(shards=1)), Client(1, shards=1, timestamp_ms=10)
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     applied = set()
 
     def run(*commands: list[Any]) -> None:

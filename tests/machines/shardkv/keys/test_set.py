@@ -11,7 +11,7 @@ from raftkv.machines.rows import KIND_SESSION
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.machines.support import Client, kv_replica, one_group
 from tests.wire import PUT, PUT_EXPIRING, SET, TXN_PREPARE
 
@@ -23,7 +23,7 @@ SHARD = shard_of(KEY, 10)
 def test_set_writes_the_same_rows_as_put_except_the_session(seed: int) -> None:
     rng = random.Random(seed)
     by_set, by_put, client = kv_replica(), kv_replica(), Client(1)
-    by_set.machine.set_level(PRESENT.highest)
+    by_set.machine.set_cluster_version(PRESENT.highest)
     for step in range(60):
         key, value, ttl_ms = b"%d" % rng.randrange(9), b"%d" % step, rng.choice([0, 0, 50])
         shard = shard_of(key, 10)
@@ -46,7 +46,7 @@ def test_set_is_refused_at_cluster_version_0_and_from_clients() -> None:
     replica = kv_replica()
     command = [SET, SHARD, KEY, b"v", 0, 0]
     assert replica.run_one(command)[0] == errors.BadRequest.code
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     with pytest.raises(errors.BadRequest, match="may not be sent"):
         replica.validate(command, ShardWrite)
     assert replica.run_one(command) == [0, 1]
@@ -54,12 +54,12 @@ def test_set_is_refused_at_cluster_version_0_and_from_clients() -> None:
 
 def test_set_is_refused_for_a_locked_key_and_at_the_wrong_group() -> None:
     replica = kv_replica()
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     txid = make_txid(5, b"entropy8")
     assert replica.run_one([TXN_PREPARE, txid, 1, 1, [[SHARD, [], [[KEY, b"t"]]]]])[0] == 0
     assert replica.run_one([SET, SHARD, KEY, b"v", 0, 0]) == [errors.Locked.code, txid]
     elsewhere = kv_replica(2, config=one_group(1))
-    elsewhere.machine.set_level(PRESENT.highest)
+    elsewhere.machine.set_cluster_version(PRESENT.highest)
     assert elsewhere.run_one([SET, SHARD, KEY, b"v", 0, 0]) == [errors.WrongGroup.code, 1, 1]
 
 
@@ -70,7 +70,7 @@ def test_set_is_refused_for_a_locked_key_and_at_the_wrong_group() -> None:
 )  # fmt: skip
 def test_a_malformed_set_changes_nothing(malformed: list[object]) -> None:
     replica = kv_replica()
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     rows = dict(replica.engine.rows)
     assert replica.run_one([SET, *malformed])[0] == errors.BadRequest.code
     assert replica.engine.rows == rows

@@ -10,7 +10,7 @@ from raftkv.machines.commands.keys import CHECK, EXTEND, REMOVE, SET_TTL, STORE,
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.levels import FLOOR, PRESENT
+from raftkv.protocol.cluster_versions import FLOOR, PRESENT
 from tests.machines.support import Client, kv_replica, one_group
 from tests.wire import APPEND, DELETE, EXPIRE_IF, RETAIN, SET, TXN_PREPARE, WRITE_RUN
 
@@ -23,7 +23,7 @@ def step(key: bytes, action: int = STORE, if_version: int | None = None, ttl_ms:
 
 def current(**options: Any) -> Any:
     replica = kv_replica(**options)
-    replica.machine.set_level(PRESENT.highest)
+    replica.machine.set_cluster_version(PRESENT.highest)
     return replica
 
 
@@ -73,5 +73,5 @@ def test_a_run_is_refused_at_the_wrong_group_below_its_cluster_version_and_from_
     replica = current()
     with pytest.raises(errors.BadRequest, match="may not be sent"):
         replica.validate(command, ShardWrite)
-    replica.machine.set_level(FLOOR.number)
+    replica.machine.set_cluster_version(FLOOR.number)
     assert replica.run_one(command)[0] == errors.BadRequest.code

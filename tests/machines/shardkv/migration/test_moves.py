@@ -254,12 +254,12 @@ def test_the_latest_changes_are_found_without_a_scan(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("level", "is_kept"), [(2, False), (3, True)])
 def test_the_change_list_limit_depends_on_the_cluster_version(
-    monkeypatch: pytest.MonkeyPatch, level: int, is_kept: bool
+    monkeypatch: pytest.MonkeyPatch, cluster_version: int, is_kept: bool
 ) -> None:
     monkeypatch.setattr(exports, "CHANGE_LIST_ROWS_MAX", 3)
     monkeypatch.setattr(exports, "LONG_CHANGE_LIST_ROWS_MAX", 6)
     group, client = Group(1, 1, 2), Client(1)
-    group.machine.set_level(level)
+    group.machine.set_cluster_version(cluster_version)
     group.start_list(2, 2)
     group.run(*[client.command(PUT, key, b"v", None) for key in KEYS[:5]])
     assert (SHARD in group.machine.exports.change_lists) == is_kept

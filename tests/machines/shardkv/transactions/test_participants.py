@@ -277,14 +277,14 @@ def test_a_heartbeat_writes_one_row_from_cluster_version_1_on() -> None:
     replica.run_one([TXN_LOCK, A, A, S1, keys[1:]])
     replica.run_one(cluster_time_command(NOW_MS + 1_000))
     assert rows_written(replica, [TXN_BEAT, A, [S1]]) == len(keys) - 1
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     replica.run_one(cluster_time_command(NOW_MS + 2_000))
     assert rows_written(replica, [TXN_LOCK, A, A, S1, keys[:1]]) == 1
     replica.run_one(cluster_time_command(NOW_MS + 3_000))
     assert rows_written(replica, [TXN_BEAT, A, [S1]]) == 1
     replica.machine = KvMachine(1)
     replica.machine.load(replica.engine)
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     replica.run_one(cluster_time_command(NOW_MS + 3_000 + LOCK_MS))
     assert replica.machine.participants.explicit_locks == len(keys)
     assert replica.machine.participants.writer_blocked_by(S1, keys[-1]) == A
@@ -297,7 +297,7 @@ def test_explicit_locks_are_limited_from_cluster_version_1_on(monkeypatch: pytes
     keys = KEYS_OF_S1
     replica = group()
     replica.run_one([TXN_LOCK, A, A, S1, keys[:3]])
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     assert replica.run_one([TXN_LOCK, B, B, S2, [TWO]])[0] == OK, "exactly at the limit"
     refusal = replica.run_one([TXN_LOCK, A, A, S1, keys[:4]])
     assert refusal[0] == BUSY and "4 transaction locks" in refusal[1]
@@ -313,7 +313,7 @@ def test_a_read_and_written_key_counts_once_from_cluster_version_1_on(monkeypatc
     commands = [[TXN_COMMIT, txid_of(n), [part(ONE, b"v", 0), part(TWO, b"v", 0)]] for n in (1, 2)]
     replica = group()
     assert replica.run_one(commands[0])[0] == TOO_LARGE
-    replica.machine.set_level(1)
+    replica.machine.set_cluster_version(1)
     assert replica.run_one(commands[1])[0] == OK
     three = [S1, [[KEYS_OF_S1[0], 0]], [[key, b"v"] for key in KEYS_OF_S1[:3]]]
     assert replica.run_one([TXN_COMMIT, A, [three]])[0] == TOO_LARGE

@@ -6,7 +6,7 @@ from raftkv.machines.rules import refuse_parts
 from raftkv.machines.shardkv.transactions import range_checks
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.levels import RANGES_LEVEL
+from raftkv.protocol.cluster_versions import RANGES_VERSION
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.parts import Part, ScannedRange
 from tests import wire as op
@@ -132,7 +132,7 @@ def test_malformed_ranges_are_refused(group, finish, ranges, error):
 @pytest.mark.parametrize("excess", [0, 1])
 def test_limits_of_ranges_are_exact(excess):
     def refusal(ranges):
-        return refuse_parts([Part(SHARD, [], [], [ScannedRange(*each) for each in ranges])], 0, RANGES_LEVEL)
+        return refuse_parts([Part(SHARD, [], [], [ScannedRange(*each) for each in ranges])], 0, RANGES_VERSION)
 
     refusals = [
         refusal([[*RANGE, 0]] * (TXN_RANGES_MAX + excess)),
@@ -154,6 +154,6 @@ def test_check_passes_up_to_the_limit_of_other_writes(group):
 
 
 def test_ranges_need_cluster_version_3(group, finish):
-    group.machine.set_level(2)
+    group.machine.set_cluster_version(2)
     assert finish(group)[0] == errors.Busy.code
     assert group.put(NEW) == 0

@@ -21,8 +21,8 @@ from raftkv.machines.shardkv.transactions.participants import (
     VOTED,
     YES,
 )
+from raftkv.protocol.cluster_versions import VOTES_VERSION
 from raftkv.protocol.errors import Locked
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.raft.entry import EntryKind
 from tests.machines.shardkv.participant_rig import NOW_MS, ONE, S1, S2, SHARDS, TWO, A, B, part, prepare, value
 from tests.machines.support import Replica, addresses_of, cluster_time_command, kv_replica, outcome_in
@@ -40,7 +40,7 @@ LATER_MS = NOW_MS + 2 * OUTCOME_LIFETIME_MS
 def group() -> Group:
     owners = tuple(2 if shard == ELSEWHERE else 1 for shard in range(SHARDS))
     replica = kv_replica(config=ShardMap(1, owners, {gid: tuple(addresses_of(gid)) for gid in (1, 2)}))
-    replica.machine.set_level(VOTES_LEVEL)
+    replica.machine.set_cluster_version(VOTES_VERSION)
     replica.run_one(cluster_time_command(NOW_MS))
     return replica
 
@@ -62,7 +62,7 @@ def states(group: Group, command: list[Any]) -> list[int]:
 def restart(group: Group) -> None:
     group.machine = KvMachine(1)
     group.machine.load(group.engine)
-    group.machine.set_level(VOTES_LEVEL)
+    group.machine.set_cluster_version(VOTES_VERSION)
 
 
 # ---- votes

@@ -39,34 +39,34 @@ def on(kind: type[C], handler: Callable[[A, C], R]) -> tuple[type[Command], Call
     return kind, handler
 
 
-class Leveled:
+class Versioned:
     """`codec` has all commands that the machine knows, and `above` those that its cluster version doesn't have yet."""
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
-        self.level = 0
+        self.cluster_version = 0
         self.above = self._commands_above(0)
 
-    def set_level(self, level: int) -> None:
+    def set_cluster_version(self, cluster_version: int) -> None:
         """Set the group's cluster version, as of the last applied entry."""
-        self.level = level
-        self.above = self._commands_above(level)
+        self.cluster_version = cluster_version
+        self.above = self._commands_above(cluster_version)
 
     def too_early(self, kind: type[Command]) -> Result:
         """Return the refusal of a command in `above`."""
         return bad_request(
             f"{kind.display_name().upper()} {REQUIRES_CLUSTER_VERSION} {kind.since}, but this group is at version "
-            f"{self.level}; run `raftkv-ctl upgrade` once all daemons run a release that supports it"
+            f"{self.cluster_version}; run `raftkv-ctl upgrade` once all daemons run a release that supports it"
         )
 
     def _refuse_logged(self, command: Command, shards: int) -> Result | None:
         """Return the result of a command in the log that must not be executed; else None. Raise UnknownCommand."""
-        refusal = refuse(command, shards, self.level)
+        refusal = refuse(command, shards, self.cluster_version)
         if refusal is None:
             return self.too_early(type(command)) if self.above and type(command) in self.above else None
-        if self.level and isinstance(command, Invalid) and command.unknown_number is not None:
+        if self.cluster_version and isinstance(command, Invalid) and command.unknown_number is not None:
             raise UnknownCommand(command.unknown_number)
         return refusal
 
-    def _commands_above(self, level: int) -> frozenset[type[Command]]:
-        return frozenset([kind for kind in self.codec.kinds.values() if kind.since > level])
+    def _commands_above(self, cluster_version: int) -> frozenset[type[Command]]:
+        return frozenset([kind for kind in self.codec.kinds.values() if kind.since > cluster_version])

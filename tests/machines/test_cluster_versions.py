@@ -21,7 +21,7 @@ from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.formats import FORMATS, LIMITS, NOT_REPLICATED, Since
 from raftkv.machines.shardkv.machine import KvMachine
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.cluster_versions import PRESENT
 from tests.machines.streams import state_digest
 
 SOURCE = Path(raftkv.__file__).parent
@@ -178,8 +178,8 @@ def test_every_declared_command_is_in_a_codec() -> None:
 
 
 @pytest.mark.parametrize("level", STATES)
-def test_the_same_commands_leave_the_same_rows(level: int) -> None:
-    assert state_digest(STREAM, level) == STATES[level]
+def test_the_same_commands_leave_the_same_rows(cluster_version: int) -> None:
+    assert state_digest(STREAM, cluster_version) == STATES[cluster_version]
 
 
 @pytest.mark.parametrize("line", RECORDS.splitlines(), ids=lambda line: line.split()[0])
@@ -198,7 +198,7 @@ def value_of(constant: str) -> Any:
 def test_formats_and_limits_are_what_they_were(since: Since) -> None:
     """Another value from some level on is another constant, beside the present one."""
     assert value_of(since.constant) == since.value
-    assert 0 <= since.level <= PRESENT.highest
+    assert 0 <= since.cluster_version <= PRESENT.highest
 
 
 def limits_in_use() -> Iterator[str]:
@@ -215,7 +215,7 @@ def limits_in_use() -> Iterator[str]:
                 yield ".".join([*path.relative_to(SOURCE).with_suffix("").parts, target.id])
 
 
-def test_no_limit_is_without_a_level() -> None:
+def test_no_limit_is_without_a_cluster_version() -> None:
     listed = {since.constant for since in LIMITS}
     assert not listed & NOT_REPLICATED
     assert set(limits_in_use()) - listed - NOT_REPLICATED == set()
@@ -232,7 +232,7 @@ def formats_in_use() -> Iterator[str]:
                 yield f"machines.{name}.{constant}"
 
 
-def test_no_format_is_without_a_level() -> None:
+def test_no_format_is_without_a_cluster_version() -> None:
     listed = {since.constant for since in FORMATS}
     theirs = {name for name in formats_in_use() if name.split(".")[1] == "rows" or "_FORMAT" in name}
     assert theirs - listed == set()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftkv import __version__
-from raftkv.raft.level import Level
+from raftkv.raft.cluster_version import ClusterVersion
 
 
 class Release(NamedTuple):
@@ -24,32 +24,32 @@ class Release(NamedTuple):
     lowest: int = 5
 
     @property
-    def floor(self) -> Level:
+    def floor(self) -> ClusterVersion:
         """The lowest level at which the release serves. It refuses daemons that don't support that level."""
-        return self.level(self.lowest)
+        return self.cluster_version(self.lowest)
 
     @property
     def highest(self) -> int:
         """The number of the highest level that the release knows."""
         return len(self.first) - 1
 
-    def level(self, number: int) -> Level:
+    def cluster_version(self, number: int) -> ClusterVersion:
         """Return the level `number`, which the release must know."""
-        return Level(number, self.first[number])
+        return ClusterVersion(number, self.first[number])
 
 
 PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"))
 """The release of this program. Its cluster versions are frozen at its release (docs/internals/cluster-versions.md)."""
 
-GROUND: Final[Level] = PRESENT.level(0)
+GROUND: Final[ClusterVersion] = PRESENT.cluster_version(0)
 """The version of a group whose log has no LEVEL entry."""
 
-FLOOR: Final[Level] = PRESENT.floor
+FLOOR: Final[ClusterVersion] = PRESENT.floor
 
-SECURE_LEVEL: Final = 6
+SECURE_VERSION: Final = 6
 """From this version on, a process that is open to the network exits, unless it has `--insecure`."""
 
-WHOLE_JOURNALS_LEVEL: Final = 6
+WHOLE_JOURNALS_VERSION: Final = 6
 """From this version on, journals keep every old value, even if a log entry exceeds the leader's budget."""
 
 DATABASES_PREFIX: Final = b"\xffredis-db"
@@ -57,35 +57,35 @@ DATABASES_PREFIX: Final = b"\xffredis-db"
 
 # The versions below the floor at which a command's effect, or a file, changed. Old data needs them.
 
-MEMBERS_LEVEL: Final = 1
+MEMBERS_VERSION: Final = 1
 """From this version on, a group can admit new stores, and gives them member IDs."""
 
-VOTES_LEVEL: Final = 2
+VOTES_VERSION: Final = 2
 """From this version on, a transaction over several groups is committed as soon as all its shards have logged a yes."""
 
-FENCES_LEVEL: Final = 2
+FENCES_VERSION: Final = 2
 """From this version on, keys' versions keep rising after the last group has left, and so do fencing tokens."""
 
-COLLECTIONS_LEVEL: Final = 2
+COLLECTIONS_VERSION: Final = 2
 """From this version on, a key may hold a hash, list, set, sorted set or stream, and deletes leave marks for WATCH."""
 
-MIGRATION_LEVEL: Final = 3
+MIGRATION_VERSION: Final = 3
 """From this version on, far more keys of a shard may change during its migration."""
 
-RANGES_LEVEL: Final = 3
+RANGES_VERSION: Final = 3
 """From this version on, scans may be part of a transaction."""
 
-REBUILD_LEVEL: Final = 3
+REBUILD_VERSION: Final = 3
 """From this version on, a large range removal may rebuild its collection from the remaining elements."""
 
-WHOLE_TXN_LEVEL: Final = 3
+WHOLE_TXN_VERSION: Final = 3
 """From this version on, a transaction that has begun its work on collections may exceed its entry's work budget."""
 
-DELETED_GROUPS_LEVEL: Final = 4
+DELETED_GROUPS_VERSION: Final = 4
 """From this version on, the controllers stop publishing the addresses of groups that nodes have deleted."""
 
 
-def too_old(who: str, release: str, needed: Level) -> str:
+def too_old(who: str, release: str, needed: ClusterVersion) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.
 
     Such a daemon can't join a group at that level, and keeps its own group from going there.

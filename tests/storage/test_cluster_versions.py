@@ -6,23 +6,23 @@ import asyncio
 
 import pytest
 
-from raftkv.protocol.levels import PRESENT, Release
+from raftkv.protocol.cluster_versions import PRESENT, Release
 from raftkv.raft.entry import Entry
-from raftkv.storage.errors import LevelTooHigh, WrittenLater
+from raftkv.storage.errors import ClusterVersionTooHigh, WrittenLater
 from tests.storage.helpers import entry
 from tests.storage.store_helpers import Machine, opened
 
 NEXT = Release("9.0.0", (*PRESENT.first, "9.0.0"))
 
 
-def test_a_release_that_does_not_know_the_level_is_named_the_one_to_start() -> None:
+def test_a_release_that_does_not_know_the_cluster_version_is_named_the_one_to_start() -> None:
     async def run() -> None:
         machine = Machine.make()
         store = opened(machine, NEXT)
         await machine.form(store)
-        store.expect_level(NEXT.level(NEXT.highest))
+        store.expect_cluster_version(NEXT.cluster_version(NEXT.highest))
         store.close()
-        with pytest.raises(LevelTooHigh) as refused:
+        with pytest.raises(ClusterVersionTooHigh) as refused:
             machine.open()
         assert refused.value.is_for_good and str(refused.value) == (
             f"data directory data is at cluster version {NEXT.highest}, which this release, {PRESENT.name}, "

@@ -1,4 +1,4 @@
-"""A group's cluster version (`Level`): the commands, limits and formats that all its replicas support.
+"""A group's cluster version (`ClusterVersion`): the commands, limits and formats that all its replicas support.
 
 `LEVEL` entries raise it. A command would be unsafe: a release that predates cluster versions skips unknown commands,
 but rejects an entry of an unknown kind.
@@ -12,7 +12,7 @@ import msgpack
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
+class ClusterVersion:
     """Cluster version `number`: the commands, limits and formats that a group may use.
 
     `release` is the first release that supports it.
@@ -30,7 +30,7 @@ class Level:
         return encoded
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Level:
+    def decode(cls, encoded: bytes) -> ClusterVersion:
         """Decode the output of `encode`, ignoring fields that later releases append. Raise ValueError if invalid."""
         try:
             number, release, *_ = msgpack.unpackb(encoded)
