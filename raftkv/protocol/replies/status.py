@@ -76,7 +76,7 @@ class RoleStatus(TypedDict):
     """The fields that every role reports. `map_time_ms` is the cluster time."""
 
     config_num: int
-    cluster_time_ms: int
+    map_time_ms: int
     shards: list[tuple[int, str]]  # (shard, state); empty except in a shardkv group
 
 
@@ -212,7 +212,7 @@ class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, Coor
     node_directory: NotRequired[str]  # only if a node runs the daemon: the name of its directory
     version: str
     code: str  # whether the daemon is compiled or interpreted
-    write_barrier: int  # the number of the write barrier
+    halt: int  # the number of the write barrier
     levels: list[str]  # the first release of each supported cluster version
     pid: int
     uptime_s: float
