@@ -31,7 +31,7 @@ def main() -> None:
     rate, timestamp_now = int(sys.argv.pop(1)), Replication.timestamp_now
 
     def faster(self: Replication) -> int:
-        gained_ms = (rate - 1) * (self.node.now_ms - self.base_ms) if self.node.role == "leader" else 0
+        gained_ms = (rate - 1) * (self.state.now_ms - self.base_ms) if self.state.role == "leader" else 0
         return max(timestamp_now(self), self.base_timestamp_ms + gained_ms)
 
     Replication.timestamp_now = faster

@@ -1,9 +1,9 @@
 """The fast path of `raftkv-kv get`, `put`, `append`, `delete` and `incr`, for shell loops.
 
 Importing the command table and asyncio takes thirty times as long as a request. This module makes the first attempt
-without them (`client/rpc/direct.py`) and prints the result if it succeeds. Other options, errors, retries and Ctrl-C fall
-back to `programs.main`, which parses the arguments again and resumes the attempt. This module therefore never reports
-cluster or usage errors. It must import nothing slow; tests check that, and compare the output of both paths.
+without them (`client/rpc/direct.py`) and prints the result if it succeeds. Other options, errors, retries and Ctrl-C
+fall back to `programs.main`, which parses the arguments again and resumes the attempt. This module therefore never
+reports cluster or usage errors. It must import nothing slow; tests check that, and compare the output of both paths.
 """
 
 from __future__ import annotations

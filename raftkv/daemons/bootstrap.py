@@ -83,7 +83,7 @@ class FirstStart:
         elif hello is None and self._initial_members != membership.stores:
             self._first = membership
             if self._first_start is None:
-                self._first_start = self._tasks.start(self._found(), "founding")
+                self._first_start = self._tasks.start(self._bootstrap_group(), "bootstrap")
             return
         self._joining = True
         number = membership.replica_of(store.identity.store_id)
@@ -93,7 +93,7 @@ class FirstStart:
             store.set_cluster_id(hello.cluster_id)
 
         def durable() -> None:
-            voters = [membership.replica_name_of(voter) for voter in membership.voters]
+            voters = [membership.replica_id_of(voter) for voter in membership.voters]
             if store.identity.number in membership.voters:
                 log.info("%s: group bootstrap complete, voters %s", self._options.name, voters)
             else:
@@ -103,7 +103,7 @@ class FirstStart:
 
         store.form(membership, HardState(), durable)
 
-    async def _found(self) -> None:
+    async def _bootstrap_group(self) -> None:
         """Ask the controllers whether these stores may found the group, until they may.
 
         They may not if others have founded it. Then its directories are lost, or not mounted, and this replica waits

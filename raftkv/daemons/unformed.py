@@ -81,10 +81,10 @@ def unformed_status(role: str) -> ControllerStatus | CoordinatorStatus | ShardKv
         }  # fmt: skip
     if role == "coordinator":
         return {
-            "config_num": 0, "map_time_ms": 0, "shards": [], "cluster_version_waits_for": None, "transactions": [], "open": 0,
+            "config_num": 0, "map_time_ms": 0, "shards": [], "level_waits_for": None, "transactions": [], "open": 0,
             "logged_commits": 0, "in_progress": 0,
         }  # fmt: skip
     return {
-        "config_num": 0, "map_time_ms": 0, "shards": [], "load": [], "cluster_version_waits_for": None, "migrations": [],
+        "config_num": 0, "map_time_ms": 0, "shards": [], "load": [], "level_waits_for": None, "migrations": [],
         "outgoing": [], "prepared": 0, "in_doubt": [], "locks": [], "explicit_locks": 0, "waiting_for_locks": 0,
     }  # fmt: skip

@@ -321,7 +321,7 @@ class NodeDaemon:
     def _on_orders(self, orders: Orders) -> None:
         if len(orders.cluster_id) != ID_BYTES or self.file.cluster_id not in (b"", orders.cluster_id):
             raise Malformed(f"{orders.leader} sent orders of another cluster")
-        self._guard.check(orders.level, orders.is_auth_on)
+        self._guard.check(orders.cluster_version, orders.is_auth_on)
         if orders.duties is not None:
             _check_duties(orders.duties, self.file)
             self._orders = orders

@@ -17,7 +17,7 @@ from raftkv.raft.actions import EntriesWanted
 from raftkv.raft.entry import Entry
 from raftkv.raft.log import Log
 from raftkv.raft.progress import SNAPSHOT, Progress
-from raftkv.raft.state import Node
+from raftkv.raft.state import RaftState
 
 SILENT_TIMEOUTS_MAX = 300
 """The leader retains the log for a silent follower for this many maximum election timeouts. The default of 5 minutes
@@ -27,18 +27,18 @@ lets a machine restart, and resending a large snapshot would take longer."""
 class CatchUp:
     """On the leader: tracks and fetches the entries that followers need after a snapshot."""
 
-    __slots__ = ("node",)
+    __slots__ = ("state",)
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
 
     def needed_from(self) -> int | None:
         """The first index that the runtime must keep on disk; None if no follower is catching up."""
-        streams = self.node.snapshots.streams
+        streams = self.state.snapshots.streams
         return min(
             (
                 streams[p.replica].index if p.state is SNAPSHOT else p.match
-                for p in self.node.progress.values()
+                for p in self.state.progress.values()
                 if p.catching_up
             ),
             default=None,
@@ -50,7 +50,7 @@ class CatchUp:
         If there is none, request it (or a snapshot, if the follower isn't catching up) and return None.
         """
         if not p.catching_up:
-            self.node.snapshots.want(p)
+            self.state.snapshots.want(p)
             return None
         disk_batch = p.disk_batch
         if disk_batch is not None and disk_batch.start_index < p.next <= disk_batch.last_index:
@@ -74,16 +74,16 @@ class CatchUp:
         if p.asked is None:
             is_known = p.disk_batch is not None and p.disk_batch.last_index == p.next - 1
             p.asked = p.next if is_known else p.next - 1
-            self.node.out.append(EntriesWanted(p.replica, p.asked, self.node.log.start_index))
+            self.state.out.append(EntriesWanted(p.replica, p.asked, self.state.log.start_index))
 
     def read(self, to: int, entries: Sequence[Entry]) -> None:
         """Store the entries that the runtime has read for a follower. Late and duplicate results are ignored."""
-        node = self.node
+        state = self.state
         first, last = entries[0], entries[-1]
-        p = node.progress.get(to)
+        p = state.progress.get(to)
         if p is None or p.asked != first.index:
             return
-        if node.log.term_at(last.index) not in (None, last.term):
+        if state.log.term_at(last.index) not in (None, last.term):
             self.unavailable(to, first.index)  # the entries on disk conflict with the in-memory log
             return
         p.asked = None
@@ -92,23 +92,23 @@ class CatchUp:
             p.disk_batch = Log(before.last_index, before.last_term, 0, entries)
         else:
             p.disk_batch = Log(first.index, first.term, 0, entries[1:])
-        node.replication.dirty = True
+        state.replication.dirty = True
 
     def unavailable(self, to: int, first_index: int) -> None:
-        p = self.node.progress.get(to)
+        p = self.state.progress.get(to)
         if p is not None and p.asked == first_index:
-            self.node.snapshots.want(p)
+            self.state.snapshots.want(p)
 
     def heartbeat(self, p: Progress) -> None:
         """Stop retaining entries for a follower that has caught up, or has been silent for too long."""
-        node = self.node
+        state = self.state
         if not p.catching_up or p.state is SNAPSHOT:
             return
-        is_in_memory = p.match >= node.log.start_index
+        is_in_memory = p.match >= state.log.start_index
         if is_in_memory:
             p.disk_batch = None
-        silent_ms = node.now_ms - p.last_heard_ms
-        if (is_in_memory and node.changes.has_caught_up(p)) or (
-            silent_ms >= SILENT_TIMEOUTS_MAX * node.config.election_timeout_ms_max
+        silent_ms = state.now_ms - p.last_heard_ms
+        if (is_in_memory and state.changes.has_caught_up(p)) or (
+            silent_ms >= SILENT_TIMEOUTS_MAX * state.config.election_timeout_ms_max
         ):
             p.end_catch_up()

@@ -16,7 +16,7 @@ from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.errors import ChangeRefused, ChangeTooEarly, NotLeader, Transferring
 from raftkv.raft.membership import Membership, Plan, Seat
 from raftkv.raft.progress import REPLICATE, Progress
-from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, Node
+from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, RaftState
 
 # Positions in a record of the membership history
 _INDEX: Final = 0
@@ -63,19 +63,19 @@ Change = AddLearner | Promote | Remove | RecordSeats
 class Changes:
     """Tracks the memberships in the log. On the leader, it also proposes changes."""
 
-    __slots__ = ("history", "leaving", "node")
+    __slots__ = ("history", "leaving", "state")
 
-    def __init__(self, node: Node, start_membership: Membership) -> None:
-        self.node = node
-        self.history: list[tuple[int, Membership]] = [(node.log.start_index, start_membership)]
+    def __init__(self, state: RaftState, start_membership: Membership) -> None:
+        self.state = state
+        self.history: list[tuple[int, Membership]] = [(state.log.start_index, start_membership)]
         """(entry index, membership) of each membership in the log, oldest first. The first one applies at the start of
         the log."""
         self.leaving = False
         """Whether this leader's removal is committed. It then steps down in the next `flush`."""
-        for entry in node.log.entries:
+        for entry in state.log.entries:
             if entry.kind == EntryKind.MEMBERSHIP:
                 self.history.append((entry.index, Membership.decode(entry.data)))
-        node.membership = self.history[-1][_MEMBERSHIP]
+        state.membership = self.history[-1][_MEMBERSHIP]
 
     @property
     def newest_index(self) -> int:
@@ -84,31 +84,31 @@ class Changes:
     @property
     def committed_membership(self) -> Membership:
         """The newest committed membership. Unlike the current one, it can't be rolled back."""
-        commit_index = self.node.commit_index
+        commit_index = self.state.commit_index
         return next(membership for index, membership in reversed(self.history) if index <= commit_index)
 
     # ---- leader
 
     def propose(self, change: Change) -> Entry:
-        node = self.node
-        if node.role != LEADER:
-            raise NotLeader(node.leader)
-        if node.transfer.target is not None:
-            raise Transferring(node.transfer.target)
-        if self.newest_index > node.commit_index:
+        state = self.state
+        if state.role != LEADER:
+            raise NotLeader(state.leader)
+        if state.transfer.target is not None:
+            raise Transferring(state.transfer.target)
+        if self.newest_index > state.commit_index:
             raise ChangeTooEarly("the previous membership change is not committed yet")
         if not self.may_change():
             raise ChangeTooEarly("the leader has not committed an entry of its term yet")
         membership = self._changed(change)
-        return node.replication.append(int(EntryKind.MEMBERSHIP), membership.encode(), None)
+        return state.replication.append(int(EntryKind.MEMBERSHIP), membership.encode(), None)
 
     def may_change(self) -> bool:
         """Whether this leader has committed an entry of its own term, which a membership change requires."""
-        return self.node.replication.has_committed_in_term
+        return self.state.replication.has_committed_in_term
 
     def _changed(self, change: Change) -> Membership:
-        node = self.node
-        old = node.membership
+        state = self.state
+        old = state.membership
         if isinstance(change, RecordSeats):
             if sorted(seat.replica for seat in change.seats) != list(old.members):
                 raise ChangeRefused(
@@ -130,9 +130,9 @@ class Changes:
         if isinstance(change, Promote):
             if replica not in old.learners:
                 raise ChangeRefused(f"replica {replica} is not a learner")
-            p = node.progress[replica]
+            p = state.progress[replica]
             if not self.has_caught_up(p):
-                lag = node.log.last_index - p.match
+                lag = state.log.last_index - p.match
                 raise ChangeRefused(f"learner {replica} has not caught up: it is {lag} entries behind")
             learners = tuple(other for other in old.learners if other != replica)
             return _without_finished_plan(replace(old, voters=tuple(sorted((*old.voters, replica))), learners=learners))
@@ -153,12 +153,12 @@ class Changes:
 
     def has_caught_up(self, p: Progress) -> bool:
         """Whether a member's log is close enough to the leader's for promotion."""
-        lag = self.node.log.last_index - p.match
-        return p.state is REPLICATE and lag <= self.node.config.promote_lag_entries_max and not p.regressed
+        lag = self.state.log.last_index - p.match
+        return p.state is REPLICATE and lag <= self.state.config.promote_lag_entries_max and not p.regressed
 
     def committed(self) -> None:
         """On the leader, after the commit index has advanced: set `leaving` if its own removal is committed."""
-        if not self.node.is_voter and self.newest_index <= self.node.commit_index:
+        if not self.state.is_voter and self.newest_index <= self.state.commit_index:
             self.leaving = True
 
     def flush(self) -> None:
@@ -169,15 +169,15 @@ class Changes:
         if not self.leaving:
             return
         self.leaving = False
-        node = self.node
-        if node.role != LEADER or node.is_voter:
+        state = self.state
+        if state.role != LEADER or state.is_voter:
             return
-        node.replication.begin_round()
-        node.replication.flush()
-        best = max(node.election.counted, key=lambda p: (p.match, -p.replica), default=None)
+        state.replication.begin_round()
+        state.replication.flush()
+        best = max(state.election.counted, key=lambda p: (p.match, -p.replica), default=None)
         if best is not None:
-            node.transfer.send_timeout_now(best.replica)
-        node.become_follower(node.term, None)
+            state.transfer.send_timeout_now(best.replica)
+        state.become_follower(state.term, None)
 
     # ---- all replicas
 
@@ -207,31 +207,31 @@ class Changes:
         return self.history[0][_MEMBERSHIP]
 
     def _activate_newest(self) -> None:
-        node = self.node
+        state = self.state
         index, membership = self.history[-1]
-        node.membership = membership
-        node.out.append(MembershipChanged(membership, index))
-        if node.role == LEADER:
+        state.membership = membership
+        state.out.append(MembershipChanged(membership, index))
+        if state.role == LEADER:
             self._update_progress(membership)
             return
-        assert node.role in (FOLLOWER, LEARNER), node.role  # a candidate steps down before it accepts entries
-        if node.role != (FOLLOWER if node.is_voter else LEARNER):
-            node.set_role(FOLLOWER, node.leader)
-            node.election.restart_timer()
+        assert state.role in (FOLLOWER, LEARNER), state.role  # a candidate steps down before it accepts entries
+        if state.role != (FOLLOWER if state.is_voter else LEARNER):
+            state.set_role(FOLLOWER, state.leader)
+            state.election.restart_timer()
 
     def _update_progress(self, membership: Membership) -> None:
         """On the leader: start replicating to new members, and stop for removed ones."""
-        node = self.node
+        state = self.state
         for member in membership.members:
-            if member != node.replica and member not in node.progress:
-                node.progress[member] = Progress(member, node.log.last_index + 1, node.now_ms)
-        for member in list(node.progress):
+            if member != state.replica and member not in state.progress:
+                state.progress[member] = Progress(member, state.log.last_index + 1, state.now_ms)
+        for member in list(state.progress):
             if member not in membership.members:
-                node.snapshots.release(member)
-                del node.progress[member]
-        node.election.recount()
-        node.transfer.membership_changed()
-        node.replication.dirty = True
+                state.snapshots.release(member)
+                del state.progress[member]
+        state.election.recount()
+        state.transfer.membership_changed()
+        state.replication.dirty = True
 
 
 def _without_finished_plan(membership: Membership) -> Membership:

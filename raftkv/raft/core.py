@@ -43,14 +43,14 @@ from raftkv.raft.progress import REPLICATE, SNAPSHOT
 from raftkv.raft.reads import Reads
 from raftkv.raft.replication import Replication
 from raftkv.raft.snapshots import Snapshots
-from raftkv.raft.state import LEADER, Node
+from raftkv.raft.state import LEADER, RaftState
 from raftkv.raft.transfer import Transfer
 
 
 class Raft:
     """One replica of a Raft group. It does no I/O: the runtime executes its actions (`actions.py`)."""
 
-    __slots__ = ("_doubt", "_following", "_handlers", "node")
+    __slots__ = ("_doubt", "_following", "_handlers", "state")
 
     def __init__(
         self,
@@ -76,29 +76,29 @@ class Raft:
         """
         log = Log(start_index, start_term, timestamp_ms, entries)
         assert hard_state.term >= log.last_term, (hard_state, log.last_term)
-        node = self.node = Node(config, rng, now_ms, hard_state, log, start_membership, applied_index)
-        node.is_doubtful = is_doubtful
-        node.changes = Changes(node, start_membership)
-        node.role = "follower" if node.is_voter else "learner"
-        node.election = Election(node)
-        node.replication = Replication(node)
-        node.reads = Reads(node)
-        node.transfer = Transfer(node)
-        node.plans = Plans(node)
-        node.catch_up = CatchUp(node)
-        self._following = Following(node)
-        self._doubt = Doubt(node)
-        node.snapshots = Snapshots(node, self._following)
+        state = self.state = RaftState(config, rng, now_ms, hard_state, log, start_membership, applied_index)
+        state.is_doubtful = is_doubtful
+        state.changes = Changes(state, start_membership)
+        state.role = "follower" if state.is_voter else "learner"
+        state.election = Election(state)
+        state.replication = Replication(state)
+        state.reads = Reads(state)
+        state.transfer = Transfer(state)
+        state.plans = Plans(state)
+        state.catch_up = CatchUp(state)
+        self._following = Following(state)
+        self._doubt = Doubt(state)
+        state.snapshots = Snapshots(state, self._following)
         self._handlers: dict[type, Callable[[Any], None]] = {
             AppendEntries: self._following.on_append,
-            AppendReply: lambda message: node.replication.on_reply(message),
-            RequestVote: lambda message: node.election.on_request(message),
-            VoteReply: lambda message: node.election.on_reply(message),
-            InstallSnapshot: lambda message: node.snapshots.on_chunk(message),
-            SnapshotReply: lambda message: node.snapshots.on_reply(message),
-            TimeoutNow: lambda message: node.transfer.on_timeout_now(message),
-            ReadIndexRequest: lambda message: node.reads.on_request(message),
-            ReadIndexReply: lambda message: node.reads.on_reply(message),
+            AppendReply: lambda message: state.replication.on_reply(message),
+            RequestVote: lambda message: state.election.on_request(message),
+            VoteReply: lambda message: state.election.on_reply(message),
+            InstallSnapshot: lambda message: state.snapshots.on_chunk(message),
+            SnapshotReply: lambda message: state.snapshots.on_reply(message),
+            TimeoutNow: lambda message: state.transfer.on_timeout_now(message),
+            ReadIndexRequest: lambda message: state.reads.on_request(message),
+            ReadIndexReply: lambda message: state.reads.on_reply(message),
             LogEndRequest: self._doubt.on_request,
             LogEndReply: self._doubt.on_reply,
         }
@@ -111,66 +111,66 @@ class Raft:
         The runtime calls this at or after `next_deadline_ms`. `is_late` means that the replica was blocked until now,
         so messages may be unread.
         """
-        node = self._at(now_ms)
-        node.election.is_late = is_late
-        if node.role == LEADER:
-            node.replication.tick()
-            node.transfer.tick()
-            node.snapshots.tick()
+        state = self._at(now_ms)
+        state.election.is_late = is_late
+        if state.role == LEADER:
+            state.replication.tick()
+            state.transfer.tick()
+            state.snapshots.tick()
         else:
-            node.election.tick()
-        node.reads.tick()
+            state.election.tick()
+        state.reads.tick()
 
     @property
     def next_deadline_ms(self) -> int:
         """When `tick` is next due. Any event may make it earlier, so read it again after each one."""
-        node = self.node
-        reads_ms = node.reads.next_deadline_ms()
-        if node.role != LEADER:
-            return min(reads_ms, node.election.deadline_ms)
-        transfers_ms = min(node.transfer.deadline_ms, node.snapshots.next_deadline_ms())
-        return min(min(reads_ms, node.replication.heartbeat_ms), transfers_ms)  # mypyc inlines only a two-argument min
+        state = self.state
+        reads_ms = state.reads.next_deadline_ms()
+        if state.role != LEADER:
+            return min(reads_ms, state.election.deadline_ms)
+        transfers_ms = min(state.transfer.deadline_ms, state.snapshots.next_deadline_ms())
+        return min(min(reads_ms, state.replication.heartbeat_ms), transfers_ms)  # mypyc inlines only a two-argument min
 
     @property
     def heartbeat_due_ms(self) -> int:
         """When this replica would next send a heartbeat, or reply to one, unless it is blocked."""
-        node = self.node
-        if node.role == LEADER:
-            return node.replication.heartbeat_ms
-        return node.election.contact_ms + node.config.heartbeat_ms
+        state = self.state
+        if state.role == LEADER:
+            return state.replication.heartbeat_ms
+        return state.election.contact_ms + state.config.heartbeat_ms
 
     def pulses(self) -> list[Send]:
         """Return messages that only show that this replica is alive. This call changes no state.
 
         They carry no index and no quorum round, so they can't commit an entry, confirm a read or extend a lease.
         """
-        node = self.node
-        if node.role == LEADER:
-            heartbeat = AppendEntries(node.term, node.replica, 0, 0, (), 0, 0)
-            return [Send(peer, heartbeat, node.after()) for peer in node.progress]
-        if node.leader is None:
+        state = self.state
+        if state.role == LEADER:
+            heartbeat = AppendEntries(state.term, state.replica, 0, 0, (), 0, 0)
+            return [Send(peer, heartbeat, state.after()) for peer in state.progress]
+        if state.leader is None:
             return []
-        reply = AppendReply(node.term, node.replica, True, 0, 0, 0, node.log.last_index, node.commit_index, 0)
-        return [Send(node.leader, reply, node.after())]
+        reply = AppendReply(state.term, state.replica, True, 0, 0, 0, state.log.last_index, state.commit_index, 0)
+        return [Send(state.leader, reply, state.after())]
 
     def step(self, message: Message, now_ms: int) -> None:
         """Handle a message from another replica. The runtime has verified its `source`.
 
         Raise SafetyViolation if it contradicts committed entries. The process must then exit.
         """
-        node = self._at(now_ms)
-        if message.source == node.replica:
+        state = self._at(now_ms)
+        if message.source == state.replica:
             return
         term = message.term
-        if term < node.term:
+        if term < state.term:
             # A rejected pre-vote counts regardless of the voter's term. All other messages of older terms are stale.
             if not (isinstance(message, VoteReply) and message.pre):
                 self._reject_stale(message)
                 return
-        elif term > node.term:
-            if node.election.adopts_term_of(message):
+        elif term > state.term:
+            if state.election.adopts_term_of(message):
                 from_leader = isinstance(message, AppendEntries | InstallSnapshot)
-                node.become_follower(term, message.source if from_leader else None)
+                state.become_follower(term, message.source if from_leader else None)
             elif isinstance(message, RequestVote) and not message.pre:
                 return  # leader stickiness: ignore both the request and its term
         self._handlers[type(message)](message)
@@ -206,30 +206,30 @@ class Raft:
 
     def persisted(self, seq: int) -> None:
         """Report that Persist `seq` and all earlier ones are durable."""
-        node = self.node
-        assert seq < node.next_seq, (seq, node.next_seq)
-        if seq <= node.persisted_seq:
+        state = self.state
+        assert seq < state.next_seq, (seq, state.next_seq)
+        if seq <= state.persisted_seq:
             return
-        node.persisted_seq = seq
-        node.written_ms = node.now_ms
-        node.log.persisted(seq)
-        if node.role == LEADER:
-            node.replication.maybe_commit()
+        state.persisted_seq = seq
+        state.written_ms = state.now_ms
+        state.log.persisted(seq)
+        if state.role == LEADER:
+            state.replication.maybe_commit()
         else:
-            node.election.persisted()
+            state.election.persisted()
 
     def set_read_age(self, age_ms: int) -> None:
         """Report for how long the state machine's oldest read has been waiting for the disk; 0 if none is."""
-        self.node.read_age_ms = age_ms
+        self.state.read_age_ms = age_ms
 
     def applied(self, index: int) -> None:
         """Report that the state machine has applied all entries up to `index`. This may release waiting reads."""
-        node = self.node
-        if index <= node.applied_index:
+        state = self.state
+        if index <= state.applied_index:
             return
-        assert index <= node.emitted_index, (index, node.emitted_index)
-        node.applied_index = index
-        node.reads.applied()
+        assert index <= state.emitted_index, (index, state.emitted_index)
+        state.applied_index = index
+        state.reads.applied()
 
     def read(self, now_ms: int, *, forward: bool = False) -> int:
         """Register a linearizable read and return its ID. A ReadReady or ReadFailed reports the result.
@@ -245,22 +245,22 @@ class Raft:
 
     def set_damaged(self, is_damaged: bool) -> None:
         """Report whether this replica has a damaged file. If so, it still votes, but avoids leading."""
-        self.node.is_damaged = is_damaged
-        self.node.election.restart_timer()
+        self.state.is_damaged = is_damaged
+        self.state.election.restart_timer()
 
     def compact(self, index: int) -> None:
         """Drop entries up to `index` from memory. The state machine has applied and flushed them."""
-        node = self.node
-        assert index <= node.applied_index, (index, node.applied_index)
-        node.log.compact(index)
-        node.changes.compacted(index)
+        state = self.state
+        assert index <= state.applied_index, (index, state.applied_index)
+        state.log.compact(index)
+        state.changes.compacted(index)
 
     def peer_unreachable(self, peer: int) -> None:
         """Report that the connection to `peer` is lost. The entries that were in flight will be resent."""
-        self.node.replication.peer_unreachable(peer)
+        self.state.replication.peer_unreachable(peer)
 
     def peer_reachable(self, peer: int) -> None:
-        self.node.replication.peer_reachable(peer)
+        self.state.replication.peer_reachable(peer)
 
     # ---- snapshots: calls from the leader's runtime
 
@@ -318,140 +318,140 @@ class Raft:
 
     def take_actions(self) -> list[Action]:
         """Return and clear the actions that have accumulated since the last call."""
-        node = self.node
-        if node.reads.queued is not None:
-            node.reads.flush()
-        if node.changes.leaving:
-            node.changes.flush()
-        if node.role == LEADER:
-            node.replication.flush()
-        if node.snapshots.reception is not None:
-            node.snapshots.drop_if_obsolete()
-        log = node.log
-        if not node.installing and (node.hard_state_dirty or log.queued_index < log.last_index):
+        state = self.state
+        if state.reads.queued is not None:
+            state.reads.flush()
+        if state.changes.leaving:
+            state.changes.flush()
+        if state.role == LEADER:
+            state.replication.flush()
+        if state.snapshots.reception is not None:
+            state.snapshots.drop_if_obsolete()
+        log = state.log
+        if not state.installing and (state.hard_state_dirty or log.queued_index < log.last_index):
             self._persist()
-        if node.is_doubtful:
+        if state.is_doubtful:
             self._doubt.flush()
         self._following.flush()
-        if node.emitted_index < node.commit_index:
-            node.out.append(Commit(log.slice(node.emitted_index + 1, node.commit_index)))
-            node.emitted_index = node.commit_index
-        if node.snapshots.reception is not None:
-            node.snapshots.flush()
-        actions = node.out
-        node.out = []
+        if state.emitted_index < state.commit_index:
+            state.out.append(Commit(log.slice(state.emitted_index + 1, state.commit_index)))
+            state.emitted_index = state.commit_index
+        if state.snapshots.reception is not None:
+            state.snapshots.flush()
+        actions = state.out
+        state.out = []
         return actions
 
     def _persist(self) -> None:
-        node = self.node
-        seq = node.next_seq
-        if node.persisted_seq == seq - 1:
-            node.written_ms = node.now_ms
+        state = self.state
+        seq = state.next_seq
+        if state.persisted_seq == seq - 1:
+            state.written_ms = state.now_ms
         hard_state = None
-        if node.hard_state_dirty:
-            hard_state = HardState(node.term, node.vote)
-            node.hard_state_dirty = False
-            node.hard_state_seq = seq
-        node.out.append(Persist(seq, hard_state, node.log.queue(seq)))
-        node.next_seq = seq + 1
+        if state.hard_state_dirty:
+            hard_state = HardState(state.term, state.vote)
+            state.hard_state_dirty = False
+            state.hard_state_seq = seq
+        state.out.append(Persist(seq, hard_state, state.log.queue(seq)))
+        state.next_seq = seq + 1
 
-    def _at(self, now_ms: int) -> Node:
-        node = self.node
-        if now_ms > node.now_ms:
-            node.now_ms = now_ms
-        return node
+    def _at(self, now_ms: int) -> RaftState:
+        state = self.state
+        if now_ms > state.now_ms:
+            state.now_ms = now_ms
+        return state
 
     def _reject_stale(self, message: Message) -> None:
         """Reply to a message of an older term with the current term, if its sender could otherwise get stuck."""
         if isinstance(message, AppendEntries | InstallSnapshot):
             self._following.reject_stale(message.source)
         elif isinstance(message, RequestVote):
-            self.node.election.reject_stale(message)
+            self.state.election.reject_stale(message)
         elif isinstance(message, ReadIndexRequest):
-            self.node.reads.refuse(message)
+            self.state.reads.refuse(message)
 
     # ---- state, read-only
 
     @property
     def replica(self) -> int:
-        return self.node.replica
+        return self.state.replica
 
     @property
     def role(self) -> str:
-        return self.node.role
+        return self.state.role
 
     @property
     def term(self) -> int:
-        return self.node.term
+        return self.state.term
 
     @property
     def vote(self) -> int | None:
-        return self.node.vote
+        return self.state.vote
 
     @property
     def hard_state(self) -> HardState:
         """The current term and vote. The runtime writes them to the WAL when it installs a snapshot."""
-        return HardState(self.node.term, self.node.vote)
+        return HardState(self.state.term, self.state.vote)
 
     @property
     def leader(self) -> int | None:
-        return self.node.leader
+        return self.state.leader
 
     @property
     def commit_index(self) -> int:
-        return self.node.commit_index
+        return self.state.commit_index
 
     @property
     def applied_index(self) -> int:
-        return self.node.applied_index
+        return self.state.applied_index
 
     @property
     def last_index(self) -> int:
-        return self.node.log.last_index
+        return self.state.log.last_index
 
     @property
     def last_term(self) -> int:
-        return self.node.log.last_term
+        return self.state.log.last_term
 
     @property
     def first_index(self) -> int:
         """The first index still in the log."""
-        return self.node.log.first_index
+        return self.state.log.first_index
 
     @property
     def start_index(self) -> int:
-        return self.node.log.start_index
+        return self.state.log.start_index
 
     @property
     def start_term(self) -> int:
-        return self.node.log.start_term
+        return self.state.log.start_term
 
     @property
     def start_membership(self) -> Membership:
         """The membership that applies just before the first retained entry."""
-        return self.node.changes.start_membership()
+        return self.state.changes.start_membership()
 
     @property
     def membership(self) -> Membership:
         """The current membership: the newest in the log."""
-        return self.node.membership
+        return self.state.membership
 
     @property
     def membership_index(self) -> int:
         """The index of the entry that set the current membership."""
-        return self.node.changes.newest_index
+        return self.state.changes.newest_index
 
     @property
     def committed_membership(self) -> Membership:
         """The newest committed membership, which can't be rolled back."""
-        return self.node.changes.committed_membership
+        return self.state.changes.committed_membership
 
     def has_members_of(self, index: int) -> bool:
         """Whether the current members are those of the membership that entry `index` set.
 
         Also False if that membership is no longer in the history.
         """
-        for begin, membership in self.node.changes.history:
+        for begin, membership in self.state.changes.history:
             if begin == index:
                 return membership.members == self.membership.members
         return False
@@ -459,16 +459,16 @@ class Raft:
     @property
     def plan_waits_for(self) -> str:
         """On the leader: why the membership change in progress is waiting; empty if it isn't."""
-        return self.node.plans.waits_for
+        return self.state.plans.waits_for
 
     @property
     def log_bytes(self) -> int:
-        return self.node.log.bytes
+        return self.state.log.bytes
 
     @property
     def timestamp_ms(self) -> int:
         """The timestamp of the log's last entry: the group time of its proposal."""
-        return self.node.log.last_timestamp_ms
+        return self.state.log.last_timestamp_ms
 
     def timestamp_now(self, now_ms: int) -> int:
         """The current group time: the timestamp that an entry proposed now would get.
@@ -480,7 +480,7 @@ class Raft:
     @property
     def uncommitted_bytes(self) -> int:
         """The size of the uncommitted entries; 0 on a non-leader."""
-        return self.node.replication.uncommitted_bytes if self.node.role == LEADER else 0
+        return self.state.replication.uncommitted_bytes if self.state.role == LEADER else 0
 
     @property
     def has_committed_in_term(self) -> bool:
@@ -488,16 +488,16 @@ class Raft:
 
         Until then, its commit index may be stale.
         """
-        return self.node.role == LEADER and self.node.replication.has_committed_in_term
+        return self.state.role == LEADER and self.state.replication.has_committed_in_term
 
     @property
     def write_age_ms(self) -> int:
         """How long the current disk write has been in progress; 0 if there is none."""
-        return self.node.write_age_ms()
+        return self.state.write_age_ms()
 
     @property
     def reads_hang(self) -> bool:
-        return self.node.read_age_ms >= self.node.config.write_timeout_ms
+        return self.state.read_age_ms >= self.state.config.write_timeout_ms
 
     @property
     def disk_hangs(self) -> bool:
@@ -505,30 +505,30 @@ class Raft:
 
         The replica then doesn't campaign, and steps down if another one can lead.
         """
-        return self.node.disk_hangs
+        return self.state.disk_hangs
 
     @property
     def transferring(self) -> int | None:
-        return self.node.transfer.target
+        return self.state.transfer.target
 
     def lease_valid(self, now_ms: int) -> bool:
         """Whether this replica is the leader and holds a read lease (thesis §6.4.1)."""
         return self._at(now_ms).reads.lease_valid()
 
     def term_at(self, index: int) -> int | None:
-        return self.node.log.term_at(index)
+        return self.state.log.term_at(index)
 
     def entries_from(self, index: int, max_bytes: int) -> tuple[Entry, ...]:
         """Return the entries from `index` on that fit into `max_bytes`, but at least one."""
-        return self.node.log.slice_bytes(index, max_bytes)
+        return self.state.log.slice_bytes(index, max_bytes)
 
     def peer_progress(self) -> dict[int, tuple[int, int, str, int]]:
         """The `Progress` of each other member: {replica: (match, next, state, last_heard_ms)}. Empty on a follower."""
-        return {p.replica: (p.match, p.next, p.state.value, p.last_heard_ms) for p in self.node.progress.values()}
+        return {p.replica: (p.match, p.next, p.state.value, p.last_heard_ms) for p in self.state.progress.values()}
 
     def peers_behind_ms(self) -> dict[int, int]:
         """How long each other member has lacked a committed entry, by member ID. Empty on a follower."""
-        return {p.replica: p.behind_ms(self.node.now_ms) for p in self.node.progress.values()}
+        return {p.replica: p.behind_ms(self.state.now_ms) for p in self.state.progress.values()}
 
     def log_needed_from(self) -> int | None:
         """The first index that the runtime should keep on disk for followers that catch up after a snapshot.
@@ -536,7 +536,7 @@ class Raft:
         None if there are no such followers. `compact` may drop these entries from memory. The runtime may also delete
         them to limit disk usage; a follower that needs them then gets another snapshot.
         """
-        return self.node.catch_up.needed_from()
+        return self.state.catch_up.needed_from()
 
     def snapshot_pins(self) -> int:
         """The lowest index that some follower still needs in memory; `last_index + 1` if none does.
@@ -544,16 +544,16 @@ class Raft:
         The runtime compacts only below it. To bound the log, unresponsive followers are ignored, and nothing is pinned
         once the log exceeds `pin_log_bytes_max`.
         """
-        node = self.node
-        lowest = node.log.last_index + 1
-        if node.role != LEADER or node.log.bytes > node.config.pin_log_bytes_max:
+        state = self.state
+        lowest = state.log.last_index + 1
+        if state.role != LEADER or state.log.bytes > state.config.pin_log_bytes_max:
             return lowest
-        heard_ms = node.now_ms - node.config.election_timeout_ms_max
-        for p in node.progress.values():
+        heard_ms = state.now_ms - state.config.election_timeout_ms_max
+        for p in state.progress.values():
             if p.state is REPLICATE and p.last_heard_ms >= heard_ms:
                 lowest = min(lowest, p.match + 1)
             elif p.state is SNAPSHOT:
-                stream = node.snapshots.streams.get(p.replica)
+                stream = state.snapshots.streams.get(p.replica)
                 if stream is not None and stream.snapshot_id is not None:
                     lowest = min(lowest, stream.index + 1)
         return lowest

@@ -12,46 +12,49 @@ then matches its leader's up to there (Raft §5.3):
 from __future__ import annotations
 
 from raftkv.raft.messages import LogEndReply, LogEndRequest
-from raftkv.raft.state import LEADER, Node
+from raftkv.raft.state import LEADER, RaftState
 
 
 class Doubt:
     """Both sides of the LogEndRequest. The doubt also ends when the replica wins an election (`election.py`)."""
 
-    __slots__ = ("ask_ms", "context", "end_index", "node", "term")
+    __slots__ = ("ask_ms", "context", "end_index", "state", "term")
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
-        self.term = node.term
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
+        self.term = state.term
         """The term at the restart."""
         self.end_index: int | None = None
         """The last index of that term's leader, once it has replied."""
-        self.context = node.rng.getrandbits(60) if node.is_doubtful else 0
+        self.context = state.rng.getrandbits(60) if state.is_doubtful else 0
         """Distinguishes this run's requests from those before the restart."""
-        self.ask_ms = node.now_ms
+        self.ask_ms = state.now_ms
 
     def flush(self) -> None:
         """On a doubtful replica: end the doubt if possible, or ask the leader, at most once per heartbeat interval."""
-        node = self.node
+        state = self.state
         if self.has_regained_entries():
-            node.end_doubt()
+            state.end_doubt()
         elif (
-            self.end_index is None and node.term == self.term and node.leader is not None and node.now_ms >= self.ask_ms
+            self.end_index is None
+            and state.term == self.term
+            and state.leader is not None
+            and state.now_ms >= self.ask_ms
         ):
-            self.ask_ms = node.now_ms + node.config.heartbeat_ms
-            node.send(node.leader, LogEndRequest(node.term, node.replica, self.context))
+            self.ask_ms = state.now_ms + state.config.heartbeat_ms
+            state.send(state.leader, LogEndRequest(state.term, state.replica, self.context))
 
     def has_regained_entries(self) -> bool:
-        log = self.node.log
+        log = self.state.log
         term = log.term_at(log.stable_index)
         if term is None or term < self.term:
             return False
         return term > self.term or (self.end_index is not None and log.stable_index >= self.end_index)
 
     def on_request(self, message: LogEndRequest) -> None:
-        node = self.node
-        if node.role == LEADER:
-            node.send(message.source, LogEndReply(node.term, node.replica, message.context, node.log.last_index))
+        state = self.state
+        if state.role == LEADER:
+            state.send(message.source, LogEndReply(state.term, state.replica, message.context, state.log.last_index))
 
     def on_reply(self, message: LogEndReply) -> None:
         if message.context == self.context and self.end_index is None:

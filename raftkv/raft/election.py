@@ -13,7 +13,7 @@ from raftkv.raft.actions import Send
 from raftkv.raft.messages import Message, RequestVote, VoteReply
 from raftkv.raft.progress import Progress
 from raftkv.raft.quorum import VoteResult, quorum_value, vote_result
-from raftkv.raft.state import CANDIDATE, FOLLOWER, LEADER, NEVER_MS, PRECANDIDATE, Node
+from raftkv.raft.state import CANDIDATE, FOLLOWER, LEADER, NEVER_MS, PRECANDIDATE, RaftState
 
 
 class Election:
@@ -26,17 +26,17 @@ class Election:
         "deferred_contact_ms",
         "doubtful",
         "is_late",
-        "node",
         "own_counts",
         "own_vote_seq",
         "silent",
+        "state",
         "sticky_until_ms",
         "timeout_ms",
         "votes",
     )
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
         self.votes: dict[int, bool] = {}
         self.doubtful: set[int] = set()
         """The voters in `votes` whose logs are doubtful."""
@@ -55,8 +55,8 @@ class Election:
         """Whether the current tick is late; see `Raft.tick`."""
         self.deferred_contact_ms = -NEVER_MS
         # The leader's lease may depend on a round that this replica acknowledged before it restarted.
-        may_have_acknowledged = node.config.lease_reads or node.term > 0
-        self.sticky_until_ms = node.now_ms + node.config.election_timeout_ms_min if may_have_acknowledged else 0
+        may_have_acknowledged = state.config.lease_reads or state.term > 0
+        self.sticky_until_ms = state.now_ms + state.config.election_timeout_ms_min if may_have_acknowledged else 0
         self.timeout_ms = 0
         self.deadline_ms = 0
         self.restart_timer()
@@ -65,25 +65,25 @@ class Election:
 
     def restart_timer(self) -> None:
         """Start a new randomized election timeout, which makes split votes rare (Raft §5.2)."""
-        config = self.node.config
+        config = self.state.config
         spread = config.election_timeout_ms_max - config.election_timeout_ms_min
-        self.timeout_ms = config.election_timeout_ms_min + int(self.node.rng.random() * (spread + 1))
-        if self.node.is_damaged:
+        self.timeout_ms = config.election_timeout_ms_min + int(self.state.rng.random() * (spread + 1))
+        if self.state.is_damaged:
             self.timeout_ms += config.election_timeout_ms_max  # intact replicas campaign first
-        self.deadline_ms = self.node.now_ms + self.timeout_ms
+        self.deadline_ms = self.state.now_ms + self.timeout_ms
 
     def heard_leader(self) -> None:
-        self.contact_ms = self.node.now_ms
-        self.deadline_ms = self.node.now_ms + self.timeout_ms
+        self.contact_ms = self.state.now_ms
+        self.deadline_ms = self.state.now_ms + self.timeout_ms
 
     def tick(self) -> None:
         """Campaign after an election timeout without leader contact."""
-        if self.node.now_ms < self.deadline_ms:
+        if self.state.now_ms < self.deadline_ms:
             return
         if self._defers_timeout(self.contact_ms):
-            self.deadline_ms = self.node.now_ms + self.node.config.heartbeat_ms
+            self.deadline_ms = self.state.now_ms + self.state.config.heartbeat_ms
         elif self.may_campaign():
-            self.campaign(pre=self.node.config.pre_vote, transfer=False)
+            self.campaign(pre=self.state.config.pre_vote, transfer=False)
         else:
             self.restart_timer()
 
@@ -96,34 +96,34 @@ class Election:
 
     def may_campaign(self) -> bool:
         """Whether this replica is a voter, isn't installing a snapshot, and has no stalled disk."""
-        node = self.node
-        return node.is_voter and not node.installing and not node.disk_hangs
+        state = self.state
+        return state.is_voter and not state.installing and not state.disk_hangs
 
     def check_quorum(self) -> None:
         """On the leader: step down after an election timeout without contact from a quorum (thesis §6.2)."""
-        node = self.node
-        if not node.config.check_quorum:
+        state = self.state
+        if not state.config.check_quorum:
             return
-        heard_ms = self.quorum_of([p.last_heard_ms for p in self.counted], node.now_ms)
-        if node.now_ms - heard_ms >= node.config.election_timeout_ms_max and not self._defers_timeout(heard_ms):
-            node.become_follower(node.term, None)
+        heard_ms = self.quorum_of([p.last_heard_ms for p in self.counted], state.now_ms)
+        if state.now_ms - heard_ms >= state.config.election_timeout_ms_max and not self._defers_timeout(heard_ms):
+            state.become_follower(state.term, None)
 
     def check_disk(self) -> None:
         """On the leader: step down if its disk is stalled and the other voters can elect a successor."""
-        node = self.node
-        if not node.disk_hangs:
+        state = self.state
+        if not state.disk_hangs:
             return
         heard_ms = self.quorum_of([p.last_heard_ms for p in self.counted], -NEVER_MS)
-        if node.now_ms - heard_ms < node.config.election_timeout_ms_max:
-            node.become_follower(node.term, None)
+        if state.now_ms - heard_ms < state.config.election_timeout_ms_max:
+            state.become_follower(state.term, None)
 
     def recount(self) -> None:
         """On the leader: recompute which voters count, after a membership change or a follower's loss of entries."""
-        node = self.node
-        progress = node.progress
-        voters = node.membership.voters
+        state = self.state
+        progress = state.progress
+        voters = state.membership.voters
         self.counted = [p for v in voters if (p := progress.get(v)) is not None and not p.regressed]
-        self.own_counts = node.is_voter
+        self.own_counts = state.is_voter
         self.silent = [-1] * (len(voters) - len(self.counted) - self.own_counts)
 
     def quorum_of(self, values: list[int], own: int) -> int:
@@ -145,43 +145,43 @@ class Election:
         With `pre` this is a pre-vote, which only asks whether they would grant them. With `transfer` the campaign
         follows a TimeoutNow, and voters ignore leader stickiness.
         """
-        node = self.node
+        state = self.state
         self.votes = {}
-        self.doubtful = {node.replica} if node.is_doubtful else set()
+        self.doubtful = {state.replica} if state.is_doubtful else set()
         if pre:
             self.own_vote_seq = 0
-            self.votes[node.replica] = True
-            term = node.term + 1
-            node.reads.fail_unconfirmed()
-            node.set_role(PRECANDIDATE, None)
+            self.votes[state.replica] = True
+            term = state.term + 1
+            state.reads.fail_unconfirmed()
+            state.set_role(PRECANDIDATE, None)
         else:
-            term = node.term + 1
-            node.set_hard_state(term, node.replica)
-            self.own_vote_seq = node.next_seq
-            node.reads.fail_unconfirmed()
-            node.set_role(CANDIDATE, None)
+            term = state.term + 1
+            state.set_hard_state(term, state.replica)
+            self.own_vote_seq = state.next_seq
+            state.reads.fail_unconfirmed()
+            state.set_role(CANDIDATE, None)
         self.restart_timer()
-        request = RequestVote(term, node.replica, node.log.last_index, node.log.last_term, pre, transfer)
-        for voter in node.membership.voters:
-            if voter != node.replica:
-                node.send(voter, request)
+        request = RequestVote(term, state.replica, state.log.last_index, state.log.last_term, pre, transfer)
+        for voter in state.membership.voters:
+            if voter != state.replica:
+                state.send(voter, request)
         self._count()
 
     def persisted(self) -> None:
         """Count the candidate's own vote once it is durable."""
-        node = self.node
-        if node.role == CANDIDATE and 0 < self.own_vote_seq <= node.persisted_seq:
+        state = self.state
+        if state.role == CANDIDATE and 0 < self.own_vote_seq <= state.persisted_seq:
             self.own_vote_seq = 0
-            self.votes[node.replica] = True
+            self.votes[state.replica] = True
             self._count()
 
     def on_reply(self, message: VoteReply) -> None:
         """Count a vote for the current campaign. Ignore replies to earlier campaigns and to its pre-vote."""
-        node = self.node
-        if node.role == PRECANDIDATE and message.pre:
-            if message.granted and message.term != node.term + 1:
+        state = self.state
+        if state.role == PRECANDIDATE and message.pre:
+            if message.granted and message.term != state.term + 1:
                 return
-        elif node.role != CANDIDATE or message.pre:
+        elif state.role != CANDIDATE or message.pre:
             return
         self.votes.setdefault(message.source, message.granted)
         if message.doubtful:
@@ -189,31 +189,31 @@ class Election:
         self._count()
 
     def _count(self) -> None:
-        node = self.node
-        result = vote_result(node.membership.voters, self.votes, self.doubtful)
+        state = self.state
+        result = vote_result(state.membership.voters, self.votes, self.doubtful)
         if result is VoteResult.WON:
-            if node.role == PRECANDIDATE:
+            if state.role == PRECANDIDATE:
                 self.campaign(pre=False, transfer=False)
             else:
                 self.become_leader()
         elif result is VoteResult.LOST:
-            node.become_follower(node.term, None)
+            state.become_follower(state.term, None)
 
     def become_leader(self) -> None:
         """Become the leader and append a no-op (Raft §8). Entries of earlier terms are committed with it."""
-        node = self.node
-        assert node.role == CANDIDATE and node.is_voter
-        node.end_doubt()  # the election has shown that no committed entry is missing
-        node.progress = {}
-        node.set_role(LEADER, node.replica)
-        for member in node.membership.members:
-            if member != node.replica:
-                node.progress[member] = Progress(member, node.log.last_index + 1, node.now_ms)
+        state = self.state
+        assert state.role == CANDIDATE and state.is_voter
+        state.end_doubt()  # the election has shown that no committed entry is missing
+        state.progress = {}
+        state.set_role(LEADER, state.replica)
+        for member in state.membership.members:
+            if member != state.replica:
+                state.progress[member] = Progress(member, state.log.last_index + 1, state.now_ms)
         self.recount()
-        node.reads.leadership_begins()
-        node.transfer.leadership_begins()
-        node.snapshots.leadership_begins()
-        node.replication.leadership_begins()
+        state.reads.leadership_begins()
+        state.transfer.leadership_begins()
+        state.snapshots.leadership_begins()
+        state.replication.leadership_begins()
 
     # ---- voting
 
@@ -223,43 +223,43 @@ class Election:
         Recently means within the minimum election timeout. Stickiness keeps a replica that returns from a partition
         from disrupting the leader.
         """
-        node = self.node
-        if not (node.config.check_quorum or node.config.pre_vote):
+        state = self.state
+        if not (state.config.check_quorum or state.config.pre_vote):
             return False
-        if node.role == LEADER or node.now_ms < self.sticky_until_ms:
+        if state.role == LEADER or state.now_ms < self.sticky_until_ms:
             return True
-        return node.leader is not None and node.now_ms - self.contact_ms < node.config.election_timeout_ms_min
+        return state.leader is not None and state.now_ms - self.contact_ms < state.config.election_timeout_ms_min
 
     def on_request(self, message: RequestVote) -> None:
         """Grant or reject a vote in this replica's term, or a pre-vote in any term.
 
         A pre-vote gets no reply while `is_sticky` holds.
         """
-        node = self.node
-        up_to_date = node.log.is_up_to_date(message.last_index, message.last_term)
+        state = self.state
+        up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
         if message.pre:
             if self.is_sticky():
                 return
-            free = message.term > node.term or (
-                message.term == node.term and node.leader is None and node.vote in (None, message.source)
+            free = message.term > state.term or (
+                message.term == state.term and state.leader is None and state.vote in (None, message.source)
             )
             if free and up_to_date:
                 # The reply echoes the request's term. This replica doesn't adopt it, so there is nothing to persist.
-                node.send(message.source, VoteReply(message.term, node.replica, True, True, node.is_doubtful))
+                state.send(message.source, VoteReply(message.term, state.replica, True, True, state.is_doubtful))
             else:
-                node.send(message.source, VoteReply(node.term, node.replica, False, True))
+                state.send(message.source, VoteReply(state.term, state.replica, False, True))
             return
-        granted = up_to_date and node.vote in (None, message.source)
+        granted = up_to_date and state.vote in (None, message.source)
         if granted:
-            if node.vote is None:
-                node.set_hard_state(node.term, message.source)
+            if state.vote is None:
+                state.set_hard_state(state.term, message.source)
             self.restart_timer()
-        node.send(message.source, VoteReply(node.term, node.replica, granted, False, node.is_doubtful))
+        state.send(message.source, VoteReply(state.term, state.replica, granted, False, state.is_doubtful))
 
     def reject_stale(self, message: RequestVote) -> None:
         """Reject a vote request of an older term, so that the candidate learns the current one (thesis §4.2.3)."""
-        reply = VoteReply(self.node.term, self.node.replica, False, message.pre)
-        self.node.out.append(Send(message.source, reply, self.node.after()))
+        reply = VoteReply(self.state.term, self.state.replica, False, message.pre)
+        self.state.out.append(Send(message.source, reply, self.state.after()))
 
     def adopts_term_of(self, message: Message) -> bool:
         """Whether this replica adopts the higher term of a message (Figure 2, rules for all servers).
@@ -277,5 +277,5 @@ class Election:
 
         The other voters ignore leader stickiness for this campaign.
         """
-        if self.may_campaign() and self.node.role in (FOLLOWER, PRECANDIDATE, CANDIDATE):
+        if self.may_campaign() and self.state.role in (FOLLOWER, PRECANDIDATE, CANDIDATE):
             self.campaign(pre=False, transfer=True)

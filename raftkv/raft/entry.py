@@ -40,8 +40,8 @@ class EntryKind(IntEnum):
 class Entry:
     """One log entry. Immutable by convention, except for `memo`.
 
-    `timestamp_ms` is the group time at which the leader created it. In `memo` the leader's runtime caches the decoded data
-    until the entry is applied. The memo is neither encoded nor compared.
+    `timestamp_ms` is the group time at which the leader created it. In `memo` the leader's runtime caches the decoded
+    data until the entry is applied. The memo is neither encoded nor compared.
     """
 
     term: int

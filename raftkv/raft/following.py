@@ -13,16 +13,16 @@ from raftkv.raft.entry import Entry
 from raftkv.raft.errors import SafetyViolation
 from raftkv.raft.messages import AppendEntries, AppendReply
 from raftkv.raft.replication import CLUSTER_VERSION, MEMBERSHIP
-from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, Node
+from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, RaftState
 
 
 class Following:
     """On a follower: appends the leader's entries, and acknowledges them in batches."""
 
-    __slots__ = ("ack_index", "ack_round", "ack_term", "ack_to", "node", "promised_index", "round_echoed")
+    __slots__ = ("ack_index", "ack_round", "ack_term", "ack_to", "promised_index", "round_echoed", "state")
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
         self.ack_to: int | None = None
         """The leader that gets a reply at the next `flush`; None if none is due."""
         self.ack_term = 0
@@ -38,17 +38,17 @@ class Following:
         durable."""
 
     def on_append(self, message: AppendEntries) -> None:
-        node = self.node
+        state = self.state
         self.follow(message.source)
-        if self.ack_term != node.term or self.ack_to not in (None, message.source):
+        if self.ack_term != state.term or self.ack_to not in (None, message.source):
             self.ack_to = None
-            self.ack_term = node.term
+            self.ack_term = state.term
             self.ack_index = self.ack_round = self.round_echoed = self.promised_index = 0
-        log = node.log
+        log = state.log
         prev_index = message.prev_index
         entries = message.entries
-        commit_index = node.commit_index
-        if node.installing:
+        commit_index = state.commit_index
+        if state.installing:
             entries = ()
         if prev_index < commit_index:
             entries = self._beyond_commit(prev_index, message.prev_term, entries)
@@ -56,7 +56,7 @@ class Following:
         elif log.term_at(prev_index) != message.prev_term:
             if prev_index == commit_index:
                 raise SafetyViolation(
-                    f"replica {node.replica}: committed entry {prev_index} has term "
+                    f"replica {state.replica}: committed entry {prev_index} has term "
                     f"{log.term_at(prev_index)}, but leader {message.source} has term {message.prev_term} there"
                 )
             self._reject(message)
@@ -66,10 +66,10 @@ class Following:
             matched = entries[-1].index
         else:
             matched = prev_index
-        if message.commit > commit_index and not node.installing:
+        if message.commit > commit_index and not state.installing:
             commit = message.commit if message.commit < matched else matched
             if commit > commit_index:
-                node.replication.commit_to(commit)
+                state.replication.commit_to(commit)
         if self.ack_to is None:
             self.ack_to = message.source
             self.ack_index = matched
@@ -85,21 +85,21 @@ class Following:
 
         Raise SafetyViolation if this replica leads the same term.
         """
-        node = self.node
-        if node.leader != leader or node.role not in (FOLLOWER, LEARNER):
-            if node.role == LEADER:
-                raise SafetyViolation(f"replicas {node.replica} and {leader} both lead term {node.term}")
-            node.become_follower(node.term, leader)
-        node.election.heard_leader()
+        state = self.state
+        if state.leader != leader or state.role not in (FOLLOWER, LEARNER):
+            if state.role == LEADER:
+                raise SafetyViolation(f"replicas {state.replica} and {leader} both lead term {state.term}")
+            state.become_follower(state.term, leader)
+        state.election.heard_leader()
 
     def _beyond_commit(self, prev_index: int, prev_term: int, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
         """Return the entries after this replica's commit index.
 
         Raise SafetyViolation if the skipped prefix conflicts with this log.
         """
-        node = self.node
-        log = node.log
-        commit_index = node.commit_index
+        state = self.state
+        log = state.log
+        commit_index = state.commit_index
         known = entries[: commit_index - prev_index]
         pairs = [(prev_index, prev_term)]
         if known:
@@ -108,14 +108,14 @@ class Following:
             mine = log.term_at(index)
             if mine is not None and mine != term:
                 raise SafetyViolation(
-                    f"replica {node.replica}: committed entry {index} has term {mine}, but the leader's has term {term}"
+                    f"replica {state.replica}: committed entry {index} has term {mine}, but the leader's has term {term}"
                 )
         return entries[len(known) :]
 
     def _append_missing(self, entries: tuple[Entry, ...]) -> None:
         """Append the entries that the log lacks. Truncate the log only at a conflicting entry (Figure 2)."""
-        node = self.node
-        log = node.log
+        state = self.state
+        log = state.log
         first = entries[0].index
         last = log.last_index
         if first <= last:
@@ -125,10 +125,10 @@ class Following:
                 if index > last:
                     break
                 if log.term_at(index) != entry.term:
-                    if index <= node.commit_index:
-                        raise SafetyViolation(f"replica {node.replica}: committed entry {index} would be truncated")
+                    if index <= state.commit_index:
+                        raise SafetyViolation(f"replica {state.replica}: committed entry {index} would be truncated")
                     log.truncate(index)
-                    node.changes.truncated(index)
+                    state.changes.truncated(index)
                     break
                 known += 1
             if known:
@@ -138,33 +138,33 @@ class Following:
         log.extend(entries)
         for entry in entries:
             if entry.kind == MEMBERSHIP:
-                node.changes.appended(entry)
+                state.changes.appended(entry)
             elif entry.kind == CLUSTER_VERSION:
-                node.out.append(ClusterVersionAppended(ClusterVersion.decode(entry.data)))
+                state.out.append(ClusterVersionAppended(ClusterVersion.decode(entry.data)))
 
     def _reject(self, message: AppendEntries) -> None:
         """Reject entries that fail the consistency check, with a hint of where the logs may still match.
 
         The hint is never below the commit index, because the logs match up to there.
         """
-        node = self.node
-        log = node.log
+        state = self.state
+        log = state.log
         hint = log.last_possible_match(message.prev_index, message.prev_term)
-        if hint < node.commit_index:
-            hint = node.commit_index
+        if hint < state.commit_index:
+            hint = state.commit_index
         term = log.term_at(hint)
         assert term is not None, (hint, log.start_index, log.last_index)
-        node.send(
+        state.send(
             message.source,
             AppendReply(
-                node.term,
-                node.replica,
+                state.term,
+                state.replica,
                 False,
                 message.prev_index,
                 hint,
                 term,
                 log.last_index,
-                node.commit_index,
+                state.commit_index,
                 message.round,
             ),
         )
@@ -172,11 +172,11 @@ class Following:
 
     def reject_stale(self, source: int) -> None:
         """Send the current term to a leader of an older term, so that it steps down (thesis §4.2.3)."""
-        node = self.node
-        log = node.log
-        node.send(
+        state = self.state
+        log = state.log
+        state.send(
             source,
-            AppendReply(node.term, node.replica, False, 0, 0, 0, log.last_index, node.commit_index, 0),
+            AppendReply(state.term, state.replica, False, 0, 0, 0, log.last_index, state.commit_index, 0),
         )
 
     def flush(self) -> None:
@@ -185,35 +185,35 @@ class Following:
         A new quorum round is echoed immediately in a separate reply, which covers only the entries that are already
         durable.
         """
-        node = self.node
+        state = self.state
         to = self.ack_to
         if to is None:
             return
         self.ack_to = None
-        if self.ack_term != node.term or node.leader != to:
+        if self.ack_term != state.term or state.leader != to:
             return
-        stable = node.log.stable_index
+        stable = state.log.stable_index
         if stable >= self.ack_index:
-            self._send_ack(to, self.ack_index, node.after())
+            self._send_ack(to, self.ack_index, state.after())
             return
         if self.ack_round > self.round_echoed:
-            self._send_ack(to, min(stable, self.ack_index), node.after())
+            self._send_ack(to, min(stable, self.ack_index), state.after())
         if self.ack_index > self.promised_index:
             self.promised_index = self.ack_index
-            self._send_ack(to, self.ack_index, max(node.next_seq - 1, node.after()))
+            self._send_ack(to, self.ack_index, max(state.next_seq - 1, state.after()))
 
     def _send_ack(self, to: int, index: int, after: int) -> None:
-        node = self.node
+        state = self.state
         self.round_echoed = max(self.round_echoed, self.ack_round)
         reply = AppendReply(
-            node.term,
-            node.replica,
+            state.term,
+            state.replica,
             True,
             index,
             index,
             0,
-            node.log.last_index,
-            node.commit_index,
+            state.log.last_index,
+            state.commit_index,
             self.ack_round,
         )
-        node.out.append(Send(to, reply, after))
+        state.out.append(Send(to, reply, after))

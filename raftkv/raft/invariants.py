@@ -57,49 +57,49 @@ class ReplicaChecker:
         self.term, self.vote, self.role = raft.term, raft.vote, raft.role
         self.commit_index, self.applied_index = raft.commit_index, raft.applied_index
         self.start_index = raft.start_index
-        self.persisted_seq = raft.node.persisted_seq
+        self.persisted_seq = raft.state.persisted_seq
         return new
 
     def _check_state(self, raft: Raft) -> None:
-        node = raft.node
-        log = node.log
-        bounds = (log.start_index, node.applied_index, node.emitted_index, node.commit_index, log.last_index)
+        state = raft.state
+        log = state.log
+        bounds = (log.start_index, state.applied_index, state.emitted_index, state.commit_index, log.last_index)
         if list(bounds) != sorted(bounds):
             violated("IndexOrder", f"start ≤ applied ≤ emitted ≤ commit ≤ last: {bounds}")
         if not log.stable_index <= max(log.queued_index, log.start_index) <= log.last_index:
             violated("IndexOrder", (log.stable_index, log.queued_index, log.last_index))
         if log.last_index - log.start_index != len(log.entries) or log.bytes < 0:
             violated("LogAccounting", (log.start_index, log.last_index, len(log.entries), log.bytes))
-        if node.term < log.last_term:
-            violated("TermOfLog", f"term {node.term} is below its log's {log.last_term}")
-        if node.role not in (FOLLOWER, LEARNER, PRECANDIDATE, CANDIDATE, LEADER):
-            violated("Role", node.role)
-        if node.role == CANDIDATE and node.vote != node.replica:
-            violated("CandidateVotesForItself", node.vote)
-        if (node.role == LEADER) != (node.leader == node.replica):
-            violated("Role", f"{node.role} and its leader is {node.leader}")
-        if node.role in (CANDIDATE, PRECANDIDATE) and not node.is_voter:
-            violated("OnlyVotersCampaign", node.membership)
-        newest_index, newest = node.changes.history[-1]
-        if newest is not node.membership or newest_index > log.last_index:
+        if state.term < log.last_term:
+            violated("TermOfLog", f"term {state.term} is below its log's {log.last_term}")
+        if state.role not in (FOLLOWER, LEARNER, PRECANDIDATE, CANDIDATE, LEADER):
+            violated("Role", state.role)
+        if state.role == CANDIDATE and state.vote != state.replica:
+            violated("CandidateVotesForItself", state.vote)
+        if (state.role == LEADER) != (state.leader == state.replica):
+            violated("Role", f"{state.role} and its leader is {state.leader}")
+        if state.role in (CANDIDATE, PRECANDIDATE) and not state.is_voter:
+            violated("OnlyVotersCampaign", state.membership)
+        newest_index, newest = state.changes.history[-1]
+        if newest is not state.membership or newest_index > log.last_index:
             violated("MembershipInForce", (newest_index, log.last_index))
-        if node.role == LEADER:
+        if state.role == LEADER:
             self._check_leader(raft)
-        elif node.progress or node.snapshots.streams or node.reads.batches or node.transfer.target is not None:
-            violated("NoLeaderStateOnOthers", node.role)
+        elif state.progress or state.snapshots.streams or state.reads.batches or state.transfer.target is not None:
+            violated("NoLeaderStateOnOthers", state.role)
 
     def _check_leader(self, raft: Raft) -> None:
-        node = raft.node
-        log = node.log
-        if node.installing or node.snapshots.reception is not None:
-            violated("LeaderTakesNoSnapshot", node.installing)
-        members = set(node.membership.members) - {node.replica}
-        if set(node.progress) != members:
-            violated("ProgressOfMembers", (sorted(node.progress), sorted(members)))
-        if log.last_term != node.term and log.last_index > log.start_index:
+        state = raft.state
+        log = state.log
+        if state.installing or state.snapshots.reception is not None:
+            violated("LeaderTakesNoSnapshot", state.installing)
+        members = set(state.membership.members) - {state.replica}
+        if set(state.progress) != members:
+            violated("ProgressOfMembers", (sorted(state.progress), sorted(members)))
+        if log.last_term != state.term and log.last_index > log.start_index:
             violated("LeaderOpensTerm", "no entry of the leader's own term at the end of its log")
-        config = node.config
-        for p in node.progress.values():
+        config = state.config
+        for p in state.progress.values():
             if not p.match < p.next <= log.last_index + 1 or p.match > log.last_index:
                 violated("ProgressOrder", (p.replica, p.match, p.next, log.last_index))
             if p.inflight_bytes != sum(sent for _, sent in p.inflight):
@@ -110,15 +110,15 @@ class ReplicaChecker:
                 violated("WindowBound", (p.replica, p.inflight_bytes))
             if p.state is PROBE and len(p.inflight) > 1:
                 violated("OneProbeAtATime", (p.replica, len(p.inflight)))
-            if (p.state is SNAPSHOT) != (p.replica in node.snapshots.streams):
+            if (p.state is SNAPSHOT) != (p.replica in state.snapshots.streams):
                 violated("StreamOfState", (p.replica, p.state))
             if p.state is SNAPSHOT and not (p.catching_up and p.disk_batch is None and p.asked is None):
                 violated("CatchUpAfterSnapshot", (p.replica, p.catching_up, p.asked))
-            if p.disk_batch is not None and (not p.catching_up or p.disk_batch.last_index > node.commit_index):
-                violated("OnlyCommittedReadBack", (p.replica, p.disk_batch.last_index, node.commit_index))
-        waiting = log.entries[node.commit_index - log.start_index :]
-        if len(waiting) < 64 and node.replication.uncommitted_bytes != sum(e.size_bytes for e in waiting):
-            violated("UncommittedBytes", node.replication.uncommitted_bytes)
+            if p.disk_batch is not None and (not p.catching_up or p.disk_batch.last_index > state.commit_index):
+                violated("OnlyCommittedReadBack", (p.replica, p.disk_batch.last_index, state.commit_index))
+        waiting = log.entries[state.commit_index - log.start_index :]
+        if len(waiting) < 64 and state.replication.uncommitted_bytes != sum(e.size_bytes for e in waiting):
+            violated("UncommittedBytes", state.replication.uncommitted_bytes)
 
     def _check_delta(self, raft: Raft) -> None:
         if raft.term < self.term:
@@ -131,13 +131,13 @@ class ReplicaChecker:
             violated("AppliedNeverFalls", (self.applied_index, raft.applied_index))
         if raft.start_index < self.start_index:
             violated("StartNeverFalls", (self.start_index, raft.start_index))
-        if raft.node.persisted_seq < self.persisted_seq:
-            violated("PersistedNeverFalls", (self.persisted_seq, raft.node.persisted_seq))
+        if raft.state.persisted_seq < self.persisted_seq:
+            violated("PersistedNeverFalls", (self.persisted_seq, raft.state.persisted_seq))
         if raft.role == LEADER and self.role != LEADER and self.role not in (CANDIDATE, PRECANDIDATE, FOLLOWER):
             violated("Role", f"{self.role} became leader")
 
     def _new_entries(self, raft: Raft) -> list[Entry]:
-        log = raft.node.log
+        log = raft.state.log
         seen, seen_start = self.entries, self.entries_start
         if log.start_index > seen_start:
             del seen[: log.start_index - seen_start]
@@ -216,7 +216,7 @@ class ClusterChecker:
 
     def _check_commit(self, raft: Raft, seen: int, is_durable: Callable[[int, int, int], bool] | None) -> None:
         for index in range(max(seen, raft.start_index) + 1, raft.commit_index + 1):
-            entry = raft.node.log.entry_at(index)
+            entry = raft.state.log.entry_at(index)
             known = self.committed.setdefault(index, entry)
             if known.encoded != entry.encoded:
                 violated("StateMachineSafety", f"replica {raft.replica} committed another entry at {index}")

@@ -18,7 +18,7 @@ from raftkv.raft.entry import Entry
 from raftkv.raft.errors import ChangeRefused, ChangeTooEarly, NotLeader, RaftRefusal, Transferring
 from raftkv.raft.membership import NOBODY, Plan, Seat
 from raftkv.raft.quorum import quorum_size
-from raftkv.raft.state import LEADER, Node
+from raftkv.raft.state import LEADER, RaftState
 
 DEAD_TIMEOUTS = 3
 """The leader considers a member dead after this many maximum election timeouts without contact."""
@@ -27,10 +27,10 @@ DEAD_TIMEOUTS = 3
 class Plans:
     """On the leader: starts the membership changes that operators request, and advances them."""
 
-    __slots__ = ("node", "waits_for")
+    __slots__ = ("state", "waits_for")
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
         self.waits_for = ""
         """A human-readable reason why the current plan is waiting; empty if it isn't."""
 
@@ -42,7 +42,7 @@ class Plans:
         Raise NotLeader, Transferring or ChangeRefused.
         """
         self._require_established_leader()
-        membership = self.node.membership
+        membership = self.state.membership
         if membership.plan is not None:
             raise ChangeRefused(self._busy_reason(membership.plan))
         leaves = next(iter(membership.at(replica_id)), NOBODY)
@@ -55,7 +55,7 @@ class Plans:
                 )
         member_id = membership.given + 1
         plan = Plan(member_id, leaves)
-        return self.node.changes.propose(AddLearner(member_id, store, Seat(member_id, replica_id, address), plan))
+        return self.state.changes.propose(AddLearner(member_id, store, Seat(member_id, replica_id, address), plan))
 
     def dismiss(self, replica_id: int) -> Entry:
         """Remove the member with replica ID `place`. During a replacement, remove the new member and keep the old one.
@@ -63,8 +63,8 @@ class Plans:
         Raise the errors of `admit`. A leader doesn't remove itself: it starts a transfer and raises Transferring.
         """
         self._require_established_leader()
-        node = self.node
-        membership = node.membership
+        state = self.state
+        membership = state.membership
         present = membership.at(replica_id)
         if not present:
             raise ChangeRefused(f"there is no replica {replica_id}")
@@ -78,21 +78,21 @@ class Plans:
         risk = self._quorum_risk(voters)
         if risk is not None:
             raise ChangeRefused(risk)
-        if leaves == node.replica:
-            node.transfer.start(None)
-            assert node.transfer.target is not None
-            raise Transferring(node.transfer.target)
-        return node.changes.propose(Remove(leaves))
+        if leaves == state.replica:
+            state.transfer.start(None)
+            assert state.transfer.target is not None
+            raise Transferring(state.transfer.target)
+        return state.changes.propose(Remove(leaves))
 
     def _require_established_leader(self) -> None:
-        node = self.node
-        if node.role != LEADER:
-            raise NotLeader(node.leader)
-        if node.now_ms - node.replication.base_ms < node.config.election_timeout_ms_max:
+        state = self.state
+        if state.role != LEADER:
+            raise NotLeader(state.leader)
+        if state.now_ms - state.replication.base_ms < state.config.election_timeout_ms_max:
             raise ChangeTooEarly("the leader was just elected and doesn't know yet which replicas are responding")
 
     def _busy_reason(self, plan: Plan) -> str:
-        replica_id = self.node.membership.replica_id_of(plan.joins)
+        replica_id = self.state.membership.replica_id_of(plan.joins)
         what = "added" if plan.leaves == NOBODY else "replaced"
         return f"replica {replica_id} is being {what}; wait for that to finish, or cancel it by removing replica {replica_id}"
 
@@ -100,16 +100,16 @@ class Plans:
 
     def advance(self) -> None:
         """Take the next step of the current plan, if its preconditions hold."""
-        node = self.node
-        plan = node.membership.plan
+        state = self.state
+        plan = state.membership.plan
         self.waits_for = ""
-        if plan is None or node.transfer.target is not None:
+        if plan is None or state.transfer.target is not None:
             return
         try:
             self._require_established_leader()
             step = self._next_step(plan)
             if isinstance(step, Change):
-                node.changes.propose(step)
+                state.changes.propose(step)
             else:
                 self.waits_for = step
         except ChangeTooEarly:
@@ -119,18 +119,18 @@ class Plans:
 
     def _next_step(self, plan: Plan) -> Change | str:
         """Return the next change, or the reason to wait."""
-        node = self.node
-        membership = node.membership
+        state = self.state
+        membership = state.membership
         joins, leaves = plan
         if joins in membership.voters:
             if not self._is_responsive(joins):
                 return "the new replica is silent"  # keep the old member's data until the new one responds again
-            if leaves != node.replica:
+            if leaves != state.replica:
                 return self._step_or_reason(Remove(leaves), [v for v in membership.voters if v != leaves])
-            node.transfer.start(None)  # the next leader removes this one
+            state.transfer.start(None)  # the next leader removes this one
             return "the leader hands over first"
-        if not node.changes.has_caught_up(node.progress[joins]):
-            stream = node.snapshots.streams.get(joins)
+        if not state.changes.has_caught_up(state.progress[joins]):
+            stream = state.snapshots.streams.get(joins)
             if stream is None or not stream.total_bytes:
                 return "the new replica copies the data"
             return f"the new replica copies the data: {stream.acked >> 20} of {stream.total_bytes >> 20} MiB"
@@ -147,7 +147,7 @@ class Plans:
 
     def _quorum_risk(self, voters: Collection[int]) -> str | None:
         """Return why a group with these voters would be unavailable; None if a majority responds."""
-        replica_id_of = self.node.membership.replica_id_of
+        replica_id_of = self.state.membership.replica_id_of
         silent = sorted(replica_id_of(voter) for voter in voters if not self._is_responsive(voter))
         alive, quorum = len(voters) - len(silent), quorum_size(len(voters))
         if alive >= quorum:
@@ -159,20 +159,20 @@ class Plans:
 
     def unheard(self, now_ms: int) -> list[int]:
         """Return the members that have lost entries, never replied, or not for `DEAD_TIMEOUTS` minimum timeouts."""
-        node = self.node
-        oldest_ms = max(node.replication.base_ms, now_ms - DEAD_TIMEOUTS * node.config.election_timeout_ms_min)
-        return [p.replica for p in node.progress.values() if p.regressed or p.last_heard_ms <= oldest_ms]
+        state = self.state
+        oldest_ms = max(state.replication.base_ms, now_ms - DEAD_TIMEOUTS * state.config.election_timeout_ms_min)
+        return [p.replica for p in state.progress.values() if p.regressed or p.last_heard_ms <= oldest_ms]
 
     def _is_responsive(self, replica: int) -> bool:
         """Whether a member has replied within the maximum election timeout, and has lost no entries."""
-        node = self.node
-        if replica == node.replica:
+        state = self.state
+        if replica == state.replica:
             return True
-        p = node.progress[replica]
-        since_ms = node.now_ms - p.last_heard_ms
-        return since_ms < node.config.election_timeout_ms_max and not p.regressed
+        p = state.progress[replica]
+        since_ms = state.now_ms - p.last_heard_ms
+        return since_ms < state.config.election_timeout_ms_max and not p.regressed
 
     def _is_dead(self, replica: int) -> bool:
-        node = self.node
-        p = node.progress[replica]
-        return p.regressed or node.now_ms - p.last_heard_ms >= DEAD_TIMEOUTS * node.config.election_timeout_ms_max
+        state = self.state
+        p = state.progress[replica]
+        return p.regressed or state.now_ms - p.last_heard_ms >= DEAD_TIMEOUTS * state.config.election_timeout_ms_max

@@ -18,7 +18,7 @@ from typing import Final
 from raftkv.raft.actions import ReadFailed, ReadReady
 from raftkv.raft.errors import NotLeader
 from raftkv.raft.messages import ReadIndexReply, ReadIndexRequest
-from raftkv.raft.state import LEADER, NEVER_MS, Node
+from raftkv.raft.state import LEADER, NEVER_MS, RaftState
 
 ROUNDS_MAX: Final = 2
 SENT_ROUNDS_KEPT_MAX: Final = 128
@@ -56,14 +56,14 @@ class Reads:
         "lease_until_ms",
         "lease_void",
         "next_id",
-        "node",
         "queued",
         "sent_rounds",
+        "state",
         "waiting",
     )
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
         self.next_id = 1
         self.queued: Batch | None = None
         """Reads that wait for the next quorum round. On a follower, the next `flush` forwards them to the leader."""
@@ -74,7 +74,7 @@ class Reads:
         self.waiting: list[Batch] = []
         """Confirmed reads that wait until the state machine has applied their `index`."""
         # Contexts must not repeat after a restart: a late reply to an earlier request would carry a stale index.
-        self.context = node.rng.getrandbits(40) << 20
+        self.context = state.rng.getrandbits(40) << 20
         self.sent_rounds: deque[tuple[int, int]] = deque(maxlen=SENT_ROUNDS_KEPT_MAX)
         self.lease_until_ms = 0
         self.lease_void = False
@@ -86,14 +86,14 @@ class Reads:
     # ---- registering
 
     def read(self, *, forward: bool) -> int:
-        node = self.node
-        if node.role != LEADER and not (forward and node.leader is not None):
-            raise NotLeader(node.leader)
+        state = self.state
+        if state.role != LEADER and not (forward and state.leader is not None):
+            raise NotLeader(state.leader)
         read_id = self.next_id
         self.next_id = read_id + 1
         if self.queued is None:
             if self.lease_valid():
-                self._confirmed(Batch(read_id, read_id, [], index=node.commit_index))
+                self._confirmed(Batch(read_id, read_id, [], index=state.commit_index))
                 return read_id
             self.queued = Batch(read_id, read_id, [])
         elif self.queued.last < self.queued.first:
@@ -104,8 +104,8 @@ class Reads:
 
     def on_request(self, message: ReadIndexRequest) -> None:
         """On the leader: queue a follower's request for a read index."""
-        node = self.node
-        if node.role != LEADER:
+        state = self.state
+        if state.role != LEADER:
             self.refuse(message)
             return
         if self.queued is None:
@@ -113,30 +113,30 @@ class Reads:
         self.queued.remote.append((message.source, message.context))
 
     def refuse(self, message: ReadIndexRequest) -> None:
-        node = self.node
-        node.send(message.source, ReadIndexReply(node.term, node.replica, message.context, -1))
+        state = self.state
+        state.send(message.source, ReadIndexReply(state.term, state.replica, message.context, -1))
 
     def flush(self) -> None:
         """Start a quorum round for the queued reads, if allowed. A follower forwards them instead."""
         queued = self.queued
         if queued is None:
             return
-        node = self.node
-        if node.role != LEADER:
+        state = self.state
+        if state.role != LEADER:
             self._forward(queued)
-        elif node.replication.has_committed_in_term and len(self.batches) < ROUNDS_MAX:
-            node.replication.begin_round()
+        elif state.replication.has_committed_in_term and len(self.batches) < ROUNDS_MAX:
+            state.replication.begin_round()
 
     def _forward(self, queued: Batch) -> None:
-        node = self.node
+        state = self.state
         self.queued = None
-        if node.leader is None:
+        if state.leader is None:
             self._fail(queued)
             return
         self.context += 1
-        queued.deadline_ms = node.now_ms + node.config.election_timeout_ms_max
+        queued.deadline_ms = state.now_ms + state.config.election_timeout_ms_max
         self.forwarded[self.context] = queued
-        node.send(node.leader, ReadIndexRequest(node.term, node.replica, self.context))
+        state.send(state.leader, ReadIndexRequest(state.term, state.replica, self.context))
 
     # ---- rounds
 
@@ -150,29 +150,29 @@ class Reads:
 
         They stay queued while the commit index may be stale (Raft §8).
         """
-        node = self.node
-        self.sent_rounds.append((round_number, node.now_ms))
-        if self.queued is not None and node.replication.has_committed_in_term:
+        state = self.state
+        self.sent_rounds.append((round_number, state.now_ms))
+        if self.queued is not None and state.replication.has_committed_in_term:
             batch, self.queued = self.queued, None
             batch.round = round_number
-            batch.index = node.commit_index
+            batch.index = state.commit_index
             self.batches.append(batch)
-        if len(node.membership.voters) == 1:
+        if len(state.membership.voters) == 1:
             self.round_acked(round_number)
 
     def round_acked(self, round_number: int) -> None:
         """Confirm the reads of all rounds that a quorum has acknowledged, and extend the lease."""
-        node = self.node
+        state = self.state
         sent = self.sent_rounds
-        if not self.batches and not node.config.lease_reads:
+        if not self.batches and not state.config.lease_reads:
             return
-        election = node.election
-        confirmed = election.quorum_of([p.acked_round for p in election.counted], node.round)
+        election = state.election
+        confirmed = election.quorum_of([p.acked_round for p in election.counted], state.round)
         lease_from = -NEVER_MS
         while sent and sent[0][_ROUND] <= confirmed:
             lease_from = sent.popleft()[_SENT_MS]
-        if node.config.lease_reads and not self.lease_void:
-            self.lease_until_ms = max(self.lease_until_ms, lease_from + node.config.lease_ms)
+        if state.config.lease_reads and not self.lease_void:
+            self.lease_until_ms = max(self.lease_until_ms, lease_from + state.config.lease_ms)
         while self.batches and self.batches[0].round <= confirmed:
             self._confirmed(self.batches.popleft())
 
@@ -181,13 +181,13 @@ class Reads:
 
         This is safe only if clock drift between the replicas is bounded (thesis §6.4.1).
         """
-        node = self.node
+        state = self.state
         return (
-            node.config.lease_reads
-            and node.role == LEADER
+            state.config.lease_reads
+            and state.role == LEADER
             and not self.lease_void
-            and node.now_ms < self.lease_until_ms
-            and node.replication.has_committed_in_term
+            and state.now_ms < self.lease_until_ms
+            and state.replication.has_committed_in_term
         )
 
     def void_lease(self) -> None:
@@ -207,32 +207,32 @@ class Reads:
         self._confirmed(batch)
 
     def _confirmed(self, batch: Batch) -> None:
-        node = self.node
+        state = self.state
         for follower, context in batch.remote:
-            node.send(follower, ReadIndexReply(node.term, node.replica, context, batch.index))
+            state.send(follower, ReadIndexReply(state.term, state.replica, context, batch.index))
         batch.remote = []
         if batch.last < batch.first:
             return
-        if node.applied_index >= batch.index:
-            node.out.append(ReadReady(batch.first, batch.last, batch.index))
+        if state.applied_index >= batch.index:
+            state.out.append(ReadReady(batch.first, batch.last, batch.index))
         else:
             self.waiting.append(batch)
 
     def _fail(self, batch: Batch) -> None:
         for follower, context in batch.remote:
-            self.node.send(follower, ReadIndexReply(self.node.term, self.node.replica, context, -1))
+            self.state.send(follower, ReadIndexReply(self.state.term, self.state.replica, context, -1))
         if batch.last >= batch.first:
-            self.node.out.append(ReadFailed(batch.first, batch.last))
+            self.state.out.append(ReadFailed(batch.first, batch.last))
 
     def applied(self) -> None:
         """Release the reads whose index the state machine has applied."""
         if not self.waiting:
             return
-        node = self.node
-        applied = node.applied_index
+        state = self.state
+        applied = state.applied_index
         for batch in self.waiting:
             if batch.index <= applied:
-                node.out.append(ReadReady(batch.first, batch.last, batch.index))
+                state.out.append(ReadReady(batch.first, batch.last, batch.index))
         self.waiting = [batch for batch in self.waiting if batch.index > applied]
 
     def fail_unconfirmed(self) -> None:
@@ -260,7 +260,7 @@ class Reads:
 
     def tick(self) -> None:
         """Fail forwarded reads whose reply hasn't arrived, or whose index isn't applied, by their deadline."""
-        now_ms = self.node.now_ms
+        now_ms = self.state.now_ms
         for context, batch in list(self.forwarded.items()):
             if batch.deadline_ms <= now_ms:
                 del self.forwarded[context]

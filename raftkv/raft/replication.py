@@ -13,7 +13,7 @@ from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.errors import Busy, NotLeader, Transferring
 from raftkv.raft.messages import AppendEntries, AppendReply
 from raftkv.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
-from raftkv.raft.state import LEADER, NEVER_MS, Node
+from raftkv.raft.state import LEADER, NEVER_MS, RaftState
 
 MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 NOOP = int(EntryKind.NOOP)
@@ -23,10 +23,10 @@ CLUSTER_VERSION = int(EntryKind.CLUSTER_VERSION)
 class Replication:
     """Proposals, replication to the followers, and the commit index."""
 
-    __slots__ = ("base_ms", "base_timestamp_ms", "dirty", "heartbeat_ms", "node", "term_start", "uncommitted_bytes")
+    __slots__ = ("base_ms", "base_timestamp_ms", "dirty", "heartbeat_ms", "state", "term_start", "uncommitted_bytes")
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
         self.dirty = False
         """Whether the next `flush` may have something to send."""
         self.heartbeat_ms = NEVER_MS
@@ -40,72 +40,72 @@ class Replication:
     # ---- leadership
 
     def leadership_begins(self) -> None:
-        node = self.node
-        log = node.log
-        self.base_ms = node.now_ms
+        state = self.state
+        log = state.log
+        self.base_ms = state.now_ms
         self.base_timestamp_ms = log.last_timestamp_ms
-        waiting = log.slice(node.commit_index + 1, log.last_index)
+        waiting = log.slice(state.commit_index + 1, log.last_index)
         self.uncommitted_bytes = sum([len(entry.encoded) for entry in waiting])
         self.term_start = log.last_index + 1
         self.append(NOOP, b"", None)
         self.begin_round()
-        self.heartbeat_ms = node.now_ms + node.config.heartbeat_ms
+        self.heartbeat_ms = state.now_ms + state.config.heartbeat_ms
 
     @property
     def has_committed_in_term(self) -> bool:
-        return self.node.commit_index >= self.term_start
+        return self.state.commit_index >= self.term_start
 
     def begin_round(self) -> int:
         """Start a quorum round and return its number. The next `flush` sends it to every follower."""
-        node = self.node
-        node.round += 1
+        state = self.state
+        state.round += 1
         self.dirty = True
-        node.reads.round_began(node.round)
-        return node.round
+        state.reads.round_began(state.round)
+        return state.round
 
     def tick(self) -> None:
         """When a heartbeat is due: start a quorum round, and check whether this leader must step down."""
-        node = self.node
-        if node.now_ms >= self.heartbeat_ms:
-            self.heartbeat_ms = node.now_ms + node.config.heartbeat_ms
+        state = self.state
+        if state.now_ms >= self.heartbeat_ms:
+            self.heartbeat_ms = state.now_ms + state.config.heartbeat_ms
             self.begin_round()
-            for p in node.progress.values():
-                p.set_goal(node.commit_index, node.now_ms)
-                node.catch_up.heartbeat(p)
-            node.election.check_quorum()
-            if node.role == LEADER:
-                node.election.check_disk()
-            if node.role == LEADER:
-                node.transfer.heartbeat()
-                node.plans.advance()
+            for p in state.progress.values():
+                p.set_goal(state.commit_index, state.now_ms)
+                state.catch_up.heartbeat(p)
+            state.election.check_quorum()
+            if state.role == LEADER:
+                state.election.check_disk()
+            if state.role == LEADER:
+                state.transfer.heartbeat()
+                state.plans.advance()
 
     # ---- proposals
 
     def propose(self, kind: int, data: bytes, memo: object | None, *, reserved: bool) -> Entry:
-        node = self.node
-        if node.role != LEADER:
-            raise NotLeader(node.leader)
-        if node.transfer.target is not None:
-            raise Transferring(node.transfer.target)
-        limit = node.config.uncommitted_bytes_max
+        state = self.state
+        if state.role != LEADER:
+            raise NotLeader(state.leader)
+        if state.transfer.target is not None:
+            raise Transferring(state.transfer.target)
+        limit = state.config.uncommitted_bytes_max
         if reserved:
-            limit += node.config.reserve_bytes
+            limit += state.config.reserve_bytes
         waiting = self.uncommitted_bytes
         if waiting and waiting + len(data) > limit:
             raise Busy(limit)
         return self.append(kind, data, memo)
 
     def append(self, kind: int, data: bytes, memo: object | None) -> Entry:
-        node = self.node
-        log = node.log
-        entry = Entry.make(node.term, log.last_index + 1, kind, self.timestamp_now(), data, memo)
+        state = self.state
+        log = state.log
+        entry = Entry.make(state.term, log.last_index + 1, kind, self.timestamp_now(), data, memo)
         log.append(entry)
         self.uncommitted_bytes += len(entry.encoded)
         self.dirty = True
         if kind == MEMBERSHIP:
-            node.changes.appended(entry)
+            state.changes.appended(entry)
         elif kind == CLUSTER_VERSION:
-            node.out.append(ClusterVersionAppended(ClusterVersion.decode(data)))
+            state.out.append(ClusterVersionAppended(ClusterVersion.decode(data)))
         return entry
 
     def timestamp_now(self) -> int:
@@ -114,10 +114,10 @@ class Replication:
         It is the log's last timestamp at this leader's election, plus the time elapsed on its clock. On a non-leader it
         is the log's last timestamp.
         """
-        last = self.node.log.last_timestamp_ms
-        if self.node.role != LEADER:
+        last = self.state.log.last_timestamp_ms
+        if self.state.role != LEADER:
             return last
-        timestamp = self.base_timestamp_ms + self.node.now_ms - self.base_ms
+        timestamp = self.base_timestamp_ms + self.state.now_ms - self.base_ms
         return timestamp if timestamp > last else last
 
     # ---- sending
@@ -130,13 +130,13 @@ class Replication:
         if not self.dirty:
             return
         self.dirty = False
-        node = self.node
-        last = node.log.last_index
-        after = node.after()
-        newest = node.round
-        config = node.config
+        state = self.state
+        last = state.log.last_index
+        after = state.after()
+        newest = state.round
+        config = state.config
         built: dict[int, AppendEntries] = {}
-        for p in list(node.progress.values()):
+        for p in list(state.progress.values()):
             if p.state is REPLICATE:
                 while (
                     p.next <= last
@@ -157,22 +157,22 @@ class Replication:
         Return False if they are no longer in memory. They are then read from disk, or the follower gets a snapshot.
         `built` caches the messages of this `flush` by first index, so that followers can share them.
         """
-        node = self.node
-        log = node.log
+        state = self.state
+        log = state.log
         message = built.get(p.next)
         if message is None:
             prev_index = p.next - 1
             prev_term = log.term_at(prev_index)
             if prev_term is None:
-                batch = node.catch_up.batch_for(p)
+                batch = state.catch_up.batch_for(p)
                 if batch is None:
                     return False
                 log = batch
                 prev_term = batch.term_at(prev_index)
                 assert prev_term is not None, (prev_index, batch.start_index)
-            entries = log.slice_bytes(p.next, node.config.append_bytes_max)
+            entries = log.slice_bytes(p.next, state.config.append_bytes_max)
             message = AppendEntries(
-                node.term, node.replica, prev_index, prev_term, entries, node.commit_index, node.round
+                state.term, state.replica, prev_index, prev_term, entries, state.commit_index, state.round
             )
             built[p.next] = message
         entries = message.entries
@@ -180,8 +180,8 @@ class Replication:
             p.sent(entries[0].index, len(entries[0].encoded))
         elif entries:
             p.sent(entries[-1].index, sum([len(entry.encoded) for entry in entries]))
-        p.round_sent = node.round
-        node.out.append(Send(p.replica, message, after))
+        p.round_sent = state.round
+        state.out.append(Send(p.replica, message, after))
         return True
 
     def _send_heartbeat(self, p: Progress, after: int) -> None:
@@ -189,21 +189,21 @@ class Replication:
 
         It advances the follower's commit index only as far as the logs are known to match.
         """
-        node = self.node
-        log = node.log
+        state = self.state
+        log = state.log
         prev_index = log.start_index if p.state is SNAPSHOT else p.next - 1
         prev_term = log.term_at(prev_index)
         if prev_term is None and p.catching_up:
-            prev_index, prev_term = node.catch_up.match_point(p)
+            prev_index, prev_term = state.catch_up.match_point(p)
         elif prev_term is None:
-            node.snapshots.want(p)
+            state.snapshots.want(p)
             prev_index, prev_term = log.start_index, log.start_term
-        commit = node.commit_index if p.state is REPLICATE else min(p.match, node.commit_index)
-        p.round_sent = node.round
-        node.out.append(
+        commit = state.commit_index if p.state is REPLICATE else min(p.match, state.commit_index)
+        p.round_sent = state.round
+        state.out.append(
             Send(
                 p.replica,
-                AppendEntries(node.term, node.replica, prev_index, prev_term, (), commit, node.round),
+                AppendEntries(state.term, state.replica, prev_index, prev_term, (), commit, state.round),
                 after,
             )
         )
@@ -211,44 +211,44 @@ class Replication:
     # ---- replies
 
     def on_reply(self, message: AppendReply) -> None:
-        node = self.node
-        if node.role != LEADER:
+        state = self.state
+        if state.role != LEADER:
             return
-        p = node.progress.get(message.source)
+        p = state.progress.get(message.source)
         if p is None:
             return
-        p.last_heard_ms = node.now_ms
+        p.last_heard_ms = state.now_ms
         if message.round > p.acked_round:
-            assert message.round <= node.round, (message.round, node.round)
+            assert message.round <= state.round, (message.round, state.round)
             p.acked_round = message.round
-            node.reads.round_acked(message.round)
+            state.reads.round_acked(message.round)
         if message.ok:
             self._on_match(p, message.match_index, message.round)
         else:
             self._on_reject(p, message)
 
     def _on_match(self, p: Progress, index: int, acked_round: int) -> None:
-        node = self.node
-        assert index <= node.log.last_index, (p.replica, index, node.log.last_index)
-        raised = p.acked(index, node.round)
-        state = p.state
-        if state is PROBE:
+        state = self.state
+        assert index <= state.log.last_index, (p.replica, index, state.log.last_index)
+        raised = p.acked(index, state.round)
+        mode = p.state
+        if mode is PROBE:
             if index >= p.next - 1:
                 p.become_replicate(acked_round)
                 self.dirty = True
-        elif state is SNAPSHOT:
-            if index >= node.log.start_index:
+        elif mode is SNAPSHOT:
+            if index >= state.log.start_index:
                 # The follower has reached the log's start: it installed the snapshot, and its SnapshotReply was lost.
-                node.snapshots.release(p.replica)
+                state.snapshots.release(p.replica)
                 p.become_replicate(acked_round)
                 self.dirty = True
-        elif p.next <= node.log.last_index:
+        elif p.next <= state.log.last_index:
             self.dirty = True
         if raised:
-            if index > node.commit_index:
+            if index > state.commit_index:
                 self.maybe_commit()
-            if node.transfer.target == p.replica:
-                node.transfer.progressed(p)
+            if state.transfer.target == p.replica:
+                state.transfer.progressed(p)
 
     def _on_reject(self, p: Progress, message: AppendReply) -> None:
         """Retry from an earlier index, because the follower's consistency check failed.
@@ -256,19 +256,19 @@ class Replication:
         Both sides skip the terms that can't match (Raft §5.3, end). `match_index` is the rejected prev_index, which
         identifies stale replies. A follower that has lost acknowledged entries no longer counts for any quorum.
         """
-        node = self.node
+        state = self.state
         kept = min(message.last_index, message.match_index - 1)  # a lost batch may uncover a longer, older log
         if 0 <= kept < p.match and message.round > p.match_round and not p.regressed:
             # This round started after the acknowledgement arrived, so reordering can't explain the rejection.
-            node.out.append(PeerRegressed(p.replica, p.match, kept))
+            state.out.append(PeerRegressed(p.replica, p.match, kept))
             p.regressed = True
             p.match = 0
-            node.election.recount()
+            state.election.recount()
         if p.state is SNAPSHOT or message.match_index <= p.match:
             return
         if p.state is PROBE and message.match_index != p.next - 1:
             return
-        guess = max(p.match, node.log.last_possible_match(message.hint_index, message.hint_term)) + 1
+        guess = max(p.match, state.log.last_possible_match(message.hint_index, message.hint_term)) + 1
         stuck = p.state is PROBE and guess >= p.next
         p.become_probe(guess)
         p.paused = stuck  # don't repeat the same probe before the next heartbeat
@@ -278,10 +278,10 @@ class Replication:
 
     def maybe_commit(self) -> None:
         """Advance the commit index to the last entry that a quorum has on disk, if it is of this term (Raft §5.4.2)."""
-        node = self.node
-        election = node.election
-        index = election.quorum_of([p.match for p in election.counted], node.log.stable_index)
-        if index > node.commit_index and self.may_commit(index):
+        state = self.state
+        election = state.election
+        index = election.quorum_of([p.match for p in election.counted], state.log.stable_index)
+        if index > state.commit_index and self.may_commit(index):
             self.commit_to(index)
 
     def may_commit(self, index: int) -> bool:
@@ -290,30 +290,30 @@ class Replication:
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index to `index`. Followers also call this."""
-        node = self.node
-        begin = node.commit_index
-        assert begin < index <= node.log.last_index, (begin, index, node.log.last_index)
-        node.commit_index = index
-        if node.role == LEADER:
-            start = node.log.start_index
-            committed = node.log.entries[begin - start : index - start]
+        state = self.state
+        begin = state.commit_index
+        assert begin < index <= state.log.last_index, (begin, index, state.log.last_index)
+        state.commit_index = index
+        if state.role == LEADER:
+            start = state.log.start_index
+            committed = state.log.entries[begin - start : index - start]
             self.uncommitted_bytes -= sum([len(entry.encoded) for entry in committed])
-            node.changes.committed()
+            state.changes.committed()
 
     # ---- connection events
 
     def peer_unreachable(self, peer: int) -> None:
-        p = self.node.progress.get(peer)
+        p = self.state.progress.get(peer)
         if p is not None and p.state is not SNAPSHOT:
             p.become_probe(p.match + 1)
             p.paused = True
 
     def peer_reachable(self, peer: int) -> None:
-        p = self.node.progress.get(peer)
+        p = self.state.progress.get(peer)
         if p is None:
             return
         if p.state is SNAPSHOT:
-            self.node.snapshots.retry(peer)
+            self.state.snapshots.retry(peer)
         else:
             p.become_probe(p.match + 1)
             self.dirty = True

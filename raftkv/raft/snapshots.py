@@ -27,7 +27,7 @@ from raftkv.raft.log import Log
 from raftkv.raft.membership import Membership
 from raftkv.raft.messages import InstallSnapshot, SnapshotReply
 from raftkv.raft.progress import Progress
-from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, NEVER_MS, Node
+from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, NEVER_MS, RaftState
 
 IDLE_TIMEOUTS_MAX = 10
 """The leader cancels a snapshot after this many maximum election timeouts without contact from the follower."""
@@ -72,10 +72,10 @@ class Reception:
 class Snapshots:
     """A leader's outgoing snapshots, and a follower's incoming one."""
 
-    __slots__ = ("following", "node", "pending_writes", "reception", "streams")
+    __slots__ = ("following", "pending_writes", "reception", "state", "streams")
 
-    def __init__(self, node: Node, following: Following) -> None:
-        self.node = node
+    def __init__(self, state: RaftState, following: Following) -> None:
+        self.state = state
         self.following = following
         self.streams: dict[int, Stream] = {}
         self.reception: Reception | None = None
@@ -86,34 +86,34 @@ class Snapshots:
 
     def leadership_begins(self) -> None:
         """Drop the incoming snapshot: a leader never replaces its log."""
-        assert not self.node.installing and not self.streams
+        assert not self.state.installing and not self.streams
         self.reception = None
 
     def want(self, p: Progress) -> None:
         """Request a snapshot from the runtime for a follower whose next entry is no longer in the log."""
-        node = self.node
+        state = self.state
         p.become_snapshot()
         if p.replica not in self.streams:
-            stream = self.streams[p.replica] = Stream(p.replica, node.now_ms)
+            stream = self.streams[p.replica] = Stream(p.replica, state.now_ms)
             self._ask(stream)
 
     def _ask(self, stream: Stream) -> None:
-        stream.index = self.node.log.start_index
-        self.node.out.append(SnapshotWanted(stream.to))
+        stream.index = self.state.log.start_index
+        self.state.out.append(SnapshotWanted(stream.to))
 
     def offered(
         self, to: int, snapshot_id: bytes, index: int, index_term: int, membership: Membership, total_bytes: int
     ) -> None:
         """Start sending the runtime's snapshot to a follower, or release it if it is too old or no longer needed."""
-        node = self.node
+        state = self.state
         stream = self.streams.get(to)
         if stream is None or stream.snapshot_id is not None:
-            node.out.append(SnapshotReleased(to, snapshot_id))
+            state.out.append(SnapshotReleased(to, snapshot_id))
             return
-        needed_from = node.catch_up.needed_from()
+        needed_from = state.catch_up.needed_from()
         assert needed_from is not None
         if index < needed_from:  # the entries after it are neither in memory nor on disk
-            node.out.append(SnapshotReleased(to, snapshot_id))
+            state.out.append(SnapshotReleased(to, snapshot_id))
             self.unavailable(to)
             return
         stream.snapshot_id = snapshot_id
@@ -126,33 +126,33 @@ class Snapshots:
         if stream is None or (snapshot_id is not None and stream.snapshot_id != snapshot_id):
             return
         if stream.snapshot_id is None:
-            stream.retry_ms = self.node.now_ms + self.node.config.election_timeout_ms_min
+            stream.retry_ms = self.state.now_ms + self.state.config.election_timeout_ms_min
         else:
             self._start_over(stream)
 
     def _pump(self, stream: Stream) -> None:
         """Request the next chunks from the runtime, as far as the in-flight window allows."""
-        node = self.node
+        state = self.state
         assert stream.snapshot_id is not None
-        chunk_bytes = node.config.snapshot_chunk_bytes
-        window_end = stream.acked + node.config.snapshot_inflight_chunks * chunk_bytes
+        chunk_bytes = state.config.snapshot_chunk_bytes
+        window_end = stream.acked + state.config.snapshot_inflight_chunks * chunk_bytes
         while stream.asked < min(stream.total_bytes, window_end):
             length = min(chunk_bytes, stream.total_bytes - stream.asked)
-            node.out.append(SnapshotChunkWanted(stream.to, stream.snapshot_id, stream.asked, length))
+            state.out.append(SnapshotChunkWanted(stream.to, stream.snapshot_id, stream.asked, length))
             stream.asked += length
         if stream.total_bytes == 0:
             self.chunk(stream.to, stream.snapshot_id, 0, b"")
-        stream.retry_ms = node.now_ms + node.config.election_timeout_ms_min
+        stream.retry_ms = state.now_ms + state.config.election_timeout_ms_min
 
     def chunk(self, to: int, snapshot_id: bytes, offset: int, chunk: bytes) -> None:
-        node = self.node
+        state = self.state
         stream = self.streams.get(to)
-        if stream is None or stream.snapshot_id != snapshot_id or node.role != LEADER:
+        if stream is None or stream.snapshot_id != snapshot_id or state.role != LEADER:
             return
         assert stream.membership is not None
         message = InstallSnapshot(
-            node.term,
-            node.replica,
+            state.term,
+            state.replica,
             snapshot_id,
             stream.index,
             stream.index_term,
@@ -162,27 +162,27 @@ class Snapshots:
             chunk,
             crc32(chunk),
         )
-        node.send(to, message)
+        state.send(to, message)
 
     def on_reply(self, message: SnapshotReply) -> None:
-        node = self.node
-        if node.role != LEADER:
+        state = self.state
+        if state.role != LEADER:
             return
-        p = node.progress.get(message.source)
+        p = state.progress.get(message.source)
         if p is None:
             return
-        p.last_heard_ms = node.now_ms
+        p.last_heard_ms = state.now_ms
         stream = self.streams.get(message.source)
         if stream is None or stream.snapshot_id != message.snapshot_id:
             return
         if message.done:
             self.release(stream.to)
-            p.acked(message.match_index, node.round)
+            p.acked(message.match_index, state.round)
             p.become_probe(message.match_index + 1)
             p.disk_batch = Log(stream.index, stream.index_term, 0, ())
-            node.replication.dirty = True
-            if p.match > node.commit_index:
-                node.replication.maybe_commit()
+            state.replication.dirty = True
+            if p.match > state.commit_index:
+                state.replication.maybe_commit()
         elif message.failed:
             self._start_over(stream)
         else:
@@ -195,7 +195,7 @@ class Snapshots:
         if offset > stream.acked:
             stream.acked = offset
             stream.asked = max(stream.asked, offset)
-            stream.progress_ms = self.node.now_ms
+            stream.progress_ms = self.state.now_ms
             stream.rewound_at = -1
         elif stream.rewound_at == offset:
             return
@@ -206,11 +206,11 @@ class Snapshots:
 
     def _start_over(self, stream: Stream) -> None:
         """Release a snapshot that can't be read or that the follower can't use, and request another after a delay."""
-        node = self.node
+        state = self.state
         assert stream.snapshot_id is not None
-        node.out.append(SnapshotReleased(stream.to, stream.snapshot_id))
-        retry_ms = node.now_ms + node.config.election_timeout_ms_min
-        self.streams[stream.to] = Stream(stream.to, node.now_ms, retry_ms, index=node.log.start_index)
+        state.out.append(SnapshotReleased(stream.to, stream.snapshot_id))
+        retry_ms = state.now_ms + state.config.election_timeout_ms_min
+        self.streams[stream.to] = Stream(stream.to, state.now_ms, retry_ms, index=state.log.start_index)
 
     def retry(self, to: int) -> None:
         """After a reconnection, resend from the follower's last requested offset."""
@@ -228,22 +228,22 @@ class Snapshots:
         self._pump(stream)
 
     def tick(self) -> None:
-        node = self.node
+        state = self.state
         for stream in list(self.streams.values()):
-            if node.now_ms < stream.retry_ms:
+            if state.now_ms < stream.retry_ms:
                 continue
             if stream.snapshot_id is None:
                 stream.retry_ms = NEVER_MS
-                stream.progress_ms = node.now_ms
+                stream.progress_ms = state.now_ms
                 self._ask(stream)
             elif (
-                node.now_ms - max(stream.progress_ms, node.progress[stream.to].last_heard_ms)
-                >= IDLE_TIMEOUTS_MAX * node.config.election_timeout_ms_max
+                state.now_ms - max(stream.progress_ms, state.progress[stream.to].last_heard_ms)
+                >= IDLE_TIMEOUTS_MAX * state.config.election_timeout_ms_max
             ):
                 self.release(stream.to)
-                p = node.progress[stream.to]
+                p = state.progress[stream.to]
                 p.end_catch_up()
-                p.become_probe(node.log.last_index + 1)
+                p.become_probe(state.log.last_index + 1)
                 p.paused = True
             else:
                 self._resend(stream)
@@ -255,7 +255,7 @@ class Snapshots:
         """Stop sending a snapshot to follower `to`, if there is one, and let the runtime delete it."""
         stream = self.streams.pop(to, None)
         if stream is not None and stream.snapshot_id is not None:
-            self.node.out.append(SnapshotReleased(to, stream.snapshot_id))
+            self.state.out.append(SnapshotReleased(to, stream.snapshot_id))
 
     def release_all(self) -> None:
         for to in list(self.streams):
@@ -264,9 +264,9 @@ class Snapshots:
     # ---- follower
 
     def on_chunk(self, message: InstallSnapshot) -> None:
-        node = self.node
+        state = self.state
         self.following.follow(message.source)
-        if node.installing:
+        if state.installing:
             return
         if self._is_obsolete(message):
             self.reception = None
@@ -296,19 +296,19 @@ class Snapshots:
         reception.received += len(message.chunk)
         reception.storing += 1
         self.pending_writes[message.snapshot_id] = self.pending_writes.get(message.snapshot_id, 0) + 1
-        node.out.append(SnapshotChunkReceived(message))
+        state.out.append(SnapshotChunkReceived(message))
 
     def _is_obsolete(self, message: InstallSnapshot) -> bool:
         """Whether the snapshot is unnecessary, because this replica has committed all its entries.
 
         If the log has the snapshot's last entry, first advance the commit index to it: a snapshot is committed state.
         """
-        node = self.node
-        if message.index <= node.commit_index:
+        state = self.state
+        if message.index <= state.commit_index:
             return True
-        if node.log.term_at(message.index) != message.index_term:
+        if state.log.term_at(message.index) != message.index_term:
             return False
-        node.replication.commit_to(message.index)
+        state.replication.commit_to(message.index)
         return True
 
     def _reply(self, message: InstallSnapshot, next_offset: int, *, done: bool = False, failed: bool = False) -> None:
@@ -316,21 +316,21 @@ class Snapshots:
 
         With `done` the reply acknowledges the log up to the commit index, so it waits until that entry is durable.
         """
-        node = self.node
-        if node.leader is None:
+        state = self.state
+        if state.leader is None:
             return
-        match = node.commit_index if done else 0
-        after = node.after()
-        if match > node.log.stable_index:
-            queued = node.log.queued_index == node.log.last_index
-            after = max(after, node.next_seq - 1 if queued else node.next_seq)
-        reply = SnapshotReply(node.term, node.replica, message.snapshot_id, next_offset, done, failed, match)
-        node.out.append(Send(node.leader, reply, after))
+        match = state.commit_index if done else 0
+        after = state.after()
+        if match > state.log.stable_index:
+            queued = state.log.queued_index == state.log.last_index
+            after = max(after, state.next_seq - 1 if queued else state.next_seq)
+        reply = SnapshotReply(state.term, state.replica, message.snapshot_id, next_offset, done, failed, match)
+        state.out.append(Send(state.leader, reply, after))
 
     def stored(self, snapshot_id: bytes, next_offset: int) -> None:
         """Record that the runtime has stored all bytes below `next_offset`, and ask the leader for more."""
         reception = self._write_completed(snapshot_id)
-        if reception is None or self.node.installing:
+        if reception is None or self.state.installing:
             return
         reception.stored = next_offset
         reception.storing -= 1
@@ -366,7 +366,7 @@ class Snapshots:
         snapshot would discard later entries, which may have been acknowledged.
         """
         reception = self.reception
-        if reception is None or self.node.installing or reception.stored < reception.head.total_bytes:
+        if reception is None or self.state.installing or reception.stored < reception.head.total_bytes:
             return
         if self._is_obsolete(reception.head):
             self.reception = None
@@ -378,42 +378,42 @@ class Snapshots:
         This runs last in `take_actions`, after the Persist of all earlier entries.
         """
         reception = self.reception
-        node = self.node
-        if reception is None or node.installing or reception.storing:
+        state = self.state
+        if reception is None or state.installing or reception.storing:
             return
-        if node.role not in (FOLLOWER, LEARNER):
+        if state.role not in (FOLLOWER, LEARNER):
             return  # a candidate may still win, and a leader never replaces its log
         head = reception.head
         if reception.stored == head.total_bytes:
-            node.installing = True
-            node.out.append(SnapshotComplete(head.snapshot_id, head.index, head.index_term, head.membership))
+            state.installing = True
+            state.out.append(SnapshotComplete(head.snapshot_id, head.index, head.index_term, head.membership))
 
     def installed(self, snapshot_id: bytes, timestamp_ms: int) -> None:
         """Restart the log after the installed snapshot's last entry, and reply to the leader.
 
         The runtime has restarted the WAL in the same way.
         """
-        node = self.node
+        state = self.state
         reception = self.reception
-        assert node.installing and reception is not None and reception.head.snapshot_id == snapshot_id
+        assert state.installing and reception is not None and reception.head.snapshot_id == snapshot_id
         head = reception.head
-        assert head.index > node.commit_index, (head.index, node.commit_index)
-        node.installing = False
+        assert head.index > state.commit_index, (head.index, state.commit_index)
+        state.installing = False
         self.reception = None
-        node.log.reset(head.index, head.index_term, max(timestamp_ms, node.log.last_timestamp_ms))
-        node.commit_index = node.applied_index = node.emitted_index = head.index
-        node.changes.reset(head.index, head.membership)
-        node.reads.applied()
-        node.election.restart_timer()  # the runtime may have read no heartbeats during the installation
+        state.log.reset(head.index, head.index_term, max(timestamp_ms, state.log.last_timestamp_ms))
+        state.commit_index = state.applied_index = state.emitted_index = head.index
+        state.changes.reset(head.index, head.membership)
+        state.reads.applied()
+        state.election.restart_timer()  # the runtime may have read no heartbeats during the installation
         self._reply(head, head.total_bytes, done=True)
 
     def failed(self, snapshot_id: bytes) -> None:
         """Drop a snapshot that the runtime can't store or install, and tell the leader. Log and state are unchanged."""
-        node = self.node
-        reception = self.reception if node.installing else self._write_completed(snapshot_id)
+        state = self.state
+        reception = self.reception if state.installing else self._write_completed(snapshot_id)
         if reception is None or reception.head.snapshot_id != snapshot_id:
             return
-        node.installing = False
+        state.installing = False
         self.reception = None
-        node.election.restart_timer()
+        state.election.restart_timer()
         self._reply(reception.head, 0, failed=True)

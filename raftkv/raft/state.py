@@ -1,10 +1,8 @@
 """The state shared by the components of one replica, and their references to each other.
 
-`Node` makes no decisions. Each component (election, replication, membership changes, snapshots and so on) has its own
-module and private state, and keeps shared state here. This module enforces only the durability rule: every message is
-tagged with the Persist that must complete first.
-
-In this package `node` always refers to that state. It is unrelated to `raftkv node`.
+`RaftState` makes no decisions. Each component (election, replication, membership changes, snapshots and so on) has its
+own module and private state, and keeps shared state here. This module enforces only the durability rule: every message
+is tagged with the Persist that must complete first.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ NEVER_MS: Final = 1 << 62
 """An infinite deadline."""
 
 
-class Node:
+class RaftState:
     """The shared state of one replica. Times are in ms of the runtime's monotonic clock; `now_ms` is the latest."""
 
     __slots__ = (

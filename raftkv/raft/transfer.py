@@ -14,7 +14,7 @@ from raftkv.raft.actions import TransferEnded
 from raftkv.raft.errors import ChangeRefused, NotLeader
 from raftkv.raft.messages import TimeoutNow
 from raftkv.raft.progress import Progress
-from raftkv.raft.state import FOLLOWER, LEADER, NEVER_MS, Node
+from raftkv.raft.state import FOLLOWER, LEADER, NEVER_MS, RaftState
 
 RETIRE_BACKOFF_MS_MAX: Final = 60_000
 """A damaged leader's transfers back off exponentially, because the other replicas may be damaged too."""
@@ -23,33 +23,33 @@ RETIRE_BACKOFF_MS_MAX: Final = 60_000
 class Transfer:
     """Leadership transfer. `target` is the next leader, or None if no transfer is in progress."""
 
-    __slots__ = ("deadline_ms", "node", "retire_backoff_ms", "retire_ms", "target")
+    __slots__ = ("deadline_ms", "retire_backoff_ms", "retire_ms", "state", "target")
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, state: RaftState) -> None:
+        self.state = state
         self.target: int | None = None
         self.deadline_ms = NEVER_MS
         self.retire_ms = -NEVER_MS
         """The earliest time for the next transfer because of damage."""
-        self.retire_backoff_ms = node.config.election_timeout_ms_max
+        self.retire_backoff_ms = state.config.election_timeout_ms_max
 
     def start(self, target: int | None) -> None:
-        node = self.node
-        if node.role != LEADER:
-            raise NotLeader(node.leader)
+        state = self.state
+        if state.role != LEADER:
+            raise NotLeader(state.leader)
         if self.target is not None and target in (None, self.target):
             return
         if self.target is not None:
             raise ChangeRefused(f"leadership is already being transferred to replica {self.target}")
-        if target == node.replica:
+        if target == state.replica:
             raise ChangeRefused(f"replica {target} is already the leader")
-        chosen = self._best() if target is None else node.progress.get(target)
-        if chosen is None or chosen.replica not in node.membership.voters:
+        chosen = self._best() if target is None else state.progress.get(target)
+        if chosen is None or chosen.replica not in state.membership.voters:
             raise ChangeRefused("there is no other voter" if target is None else f"replica {target} is not a voter")
         if chosen.regressed:
             raise ChangeRefused(f"replica {chosen.replica} lost part of its log and must be replaced")
         self.target = chosen.replica
-        self.deadline_ms = node.now_ms + node.config.election_timeout_ms_max
+        self.deadline_ms = state.now_ms + state.config.election_timeout_ms_max
         self.progressed(chosen)
 
     def _best(self) -> Progress | None:
@@ -57,52 +57,52 @@ class Transfer:
 
         Ties go to the most recent reply, then to the lowest member ID.
         """
-        candidates = self.node.election.counted
+        candidates = self.state.election.counted
         return max(candidates, key=lambda p: (p.match, p.last_heard_ms, -p.replica), default=None)
 
     def progressed(self, p: Progress) -> None:
         """Send TimeoutNow to the target `p` if it has the whole log."""
-        if p.match == self.node.log.last_index:
+        if p.match == self.state.log.last_index:
             self.send_timeout_now(p.replica)
 
     def send_timeout_now(self, target: int) -> None:
-        self.node.reads.void_lease()
-        self.node.send(target, TimeoutNow(self.node.term, self.node.replica))
+        self.state.reads.void_lease()
+        self.state.send(target, TimeoutNow(self.state.term, self.state.replica))
 
     def heartbeat(self) -> None:
         """Resend TimeoutNow, which may have been lost. On a damaged leader, start a transfer."""
-        p = self.node.progress.get(self.target) if self.target is not None else None
+        p = self.state.progress.get(self.target) if self.target is not None else None
         if p is not None:
             self.progressed(p)
-        elif self.node.is_damaged and self.node.now_ms >= self.retire_ms:
+        elif self.state.is_damaged and self.state.now_ms >= self.retire_ms:
             self._retire()
 
     def _retire(self) -> None:
         """Transfer leadership to a random voter that responds and keeps up, if there is one."""
-        node = self.node
-        recent_ms = node.config.election_timeout_ms_min
+        state = self.state
+        recent_ms = state.config.election_timeout_ms_min
         targets = [
             p.replica
-            for p in node.election.counted
-            if p.match >= node.replication.term_start
-            and max(node.now_ms - p.last_heard_ms, p.behind_ms(node.now_ms)) < recent_ms
+            for p in state.election.counted
+            if p.match >= state.replication.term_start
+            and max(state.now_ms - p.last_heard_ms, p.behind_ms(state.now_ms)) < recent_ms
         ]
         if targets:
             self.retire_backoff_ms = min(2 * self.retire_backoff_ms, RETIRE_BACKOFF_MS_MAX)
-            self.retire_ms = node.now_ms + self.retire_backoff_ms
-            self.start(targets[int(node.rng.random() * len(targets))])
+            self.retire_ms = state.now_ms + self.retire_backoff_ms
+            self.start(targets[int(state.rng.random() * len(targets))])
 
     def tick(self) -> None:
-        if self.target is not None and self.node.now_ms >= self.deadline_ms:
+        if self.target is not None and self.state.now_ms >= self.deadline_ms:
             self.cancel()
 
     def cancel(self) -> None:
         assert self.target is not None
-        self.node.out.append(TransferEnded(self.target))
+        self.state.out.append(TransferEnded(self.target))
         self.clear()
 
     def membership_changed(self) -> None:
-        if self.target is not None and self.target not in self.node.membership.voters:
+        if self.target is not None and self.target not in self.state.membership.voters:
             self.cancel()
 
     def clear(self) -> None:
@@ -114,5 +114,5 @@ class Transfer:
 
     def on_timeout_now(self, message: TimeoutNow) -> None:
         """On the target: campaign, if it is a voter and knows no leader but the sender."""
-        if self.node.role == FOLLOWER and self.node.leader in (None, message.source):
-            self.node.election.timeout_now()
+        if self.state.role == FOLLOWER and self.state.leader in (None, message.source):
+            self.state.election.timeout_now()

@@ -3,10 +3,10 @@
 Waiters are never logged. They form a FIFO queue for each key at their gateway, which long-polls the key's leader. A
 wake-up is only a hint: each attempt is an ordinary command, so elections and migrations need no special handling.
 
-A pop leaves a receipt (`machines/shardkv/keys/receipts.py`). If the client disconnects before the reply has been handed to the
-kernel, the element is requeued at once. Otherwise the receipt is acknowledged when the client sends its next command or
-disconnects, or after CONFIRM_S. If the server closes the connection first, the client may be unable to record its job,
-so the element is requeued. A node that forwards the client must confirm the reply, too (`tunnel.py`).
+A pop leaves a receipt (`machines/shardkv/keys/receipts.py`). If the client disconnects before the reply has been handed
+to the kernel, the element is requeued at once. Otherwise the receipt is acknowledged when the client sends its next
+command or disconnects, or after CONFIRM_S. If the server closes the connection first, the client may be unable to
+record its job, so the element is requeued. A node that forwards the client must confirm the reply, too (`tunnel.py`).
 """
 
 from __future__ import annotations

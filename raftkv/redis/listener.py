@@ -120,7 +120,7 @@ class RedisListener:
         """Whether this is a voter of a joined group. Others may lack the shard map, and miss Pub/Sub messages."""
         machine, replica = self.gateway.machine, self.gateway.local.replica
         is_joined = machine.config is not None and machine.gid in machine.config.groups
-        return is_joined and replica is not None and replica.raft.node.is_voter
+        return is_joined and replica is not None and replica.raft.state.is_voter
 
     @property
     def has_shared(self) -> bool:

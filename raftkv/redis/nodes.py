@@ -40,7 +40,7 @@ ANSWER_TIMEOUT_S = 1.0
 ASKED_AT_ONCE = 16
 
 
-class Node(NamedTuple):
+class GatewayNode(NamedTuple):
     """A replica with a Redis listener. `address` is that of the replica, `redis` that of the listener."""
 
     address: str
@@ -83,11 +83,11 @@ class Nodes:
     def config(self) -> ShardMap | None:
         return self._machine.config
 
-    def me(self) -> Node:
+    def me(self) -> GatewayNode:
         listener = self._options.redis_address or ""
-        return Node(self._options.address, listener, self._options.gid, self._local.leads)
+        return GatewayNode(self._options.address, listener, self._options.gid, self._local.leads)
 
-    def leader(self, gid: int) -> Node | None:
+    def leader(self, gid: int) -> GatewayNode | None:
         """The group's leader, if it and its listener are known."""
         if gid == self._options.gid:
             replica = self._local.replica
@@ -100,7 +100,7 @@ class Nodes:
             address = max(leaders, key=self._terms.__getitem__, default=None)
         return None if address is None else self._node(address, gid, True)
 
-    def of_group(self, gid: int) -> list[Node]:
+    def of_group(self, gid: int) -> list[GatewayNode]:
         """Return the group's daemons whose Redis listeners are known, the leader first.
 
         Clients take the first one for the master, and send it commands. While there is no leader, it is a replica that
@@ -111,7 +111,7 @@ class Nodes:
         nodes = [node for address in addresses if (node := self._node(address, gid, False)) is not None]
         leader = self.leader(gid)
 
-        def reluctance(node: Node) -> int:
+        def reluctance(node: GatewayNode) -> int:
             if leader is not None and node.address == leader.address:
                 return 0
             return 1 if node.address == self._options.address else 3 if node.address in self._silent else 2
@@ -119,11 +119,11 @@ class Nodes:
         nodes.sort(key=reluctance)
         return [node._replace(leads=node is nodes[0]) for node in nodes]
 
-    def _node(self, address: str, gid: int, leads: bool) -> Node | None:
+    def _node(self, address: str, gid: int, leads: bool) -> GatewayNode | None:
         if address == self._options.address:
             return self.me()._replace(leads=leads)
         listener = self._listeners.get(address)
-        return None if listener is None else Node(address, listener, gid, leads)
+        return None if listener is None else GatewayNode(address, listener, gid, leads)
 
     def redirection(self, slot: int) -> Refusal | None:
         """Return the MOVED error that sends a client to the daemon that serves the hash slot.

@@ -115,7 +115,7 @@ class Group:
             replica = process.replica if process.running else None
             if replica is None:
                 return f"{process.host} is down or waits: {process.exit_text or 'not formed'}"
-            if replica.raft.membership.plan is not None or not replica.raft.node.is_voter:
+            if replica.raft.membership.plan is not None or not replica.raft.state.is_voter:
                 return f"the members of {self.name} are being changed"
             rafts.append((process, replica))
         leaders = [process.host for process, replica in rafts if replica.is_leader]

@@ -33,7 +33,7 @@ class Promise(NamedTuple):
 
 
 def _holds(raft: Raft, index: int, term: int) -> bool:
-    return raft.start_index >= index or (raft.node.log.stable_index >= index and raft.term_at(index) == term)
+    return raft.start_index >= index or (raft.state.log.stable_index >= index and raft.term_at(index) == term)
 
 
 class GroupInvariants:
@@ -81,7 +81,7 @@ class GroupInvariants:
         if replica._drive_scheduled or replica.snapshots.installing:
             return  # the core's latest actions aren't carried out yet
         raft = replica.raft
-        node = raft.node
+        node = raft.state
         number = node.replica
         if number in self._former:
             self._check_doubt(number, raft)
@@ -114,12 +114,12 @@ class GroupInvariants:
 
     def _check_doubt(self, replica: int, raft: Raft) -> None:
         """Check that a doubt ends only when the replica has regained its entries that are, or may get, committed."""
-        if raft.node.is_doubtful:
+        if raft.state.is_doubtful:
             self._doubtful.add(raft)
         elif raft in self._doubtful:
             self._doubtful.remove(raft)
             former = self._former[replica]
-            last = former.node.log.stable_index
+            last = former.state.log.stable_index
             # While the term lasts, its leader may still count the acknowledgement of the last entry.
             needed = [(last, raft.term)]
             if entry := self._cluster.committed.get(min(last, self._cluster.commit_index)):
@@ -160,11 +160,11 @@ class GroupInvariants:
     def _probe_restart(self, before: Raft, now: Raft) -> None:
         if before.role == "leader":
             self._probes.hit("leader restarted")
-        if now.start_index > before.node.log.stable_index:
+        if now.start_index > before.state.log.stable_index:
             self._probes.hit("log restarted at the applied index")
         if now.applied_index < min(before.applied_index, now.last_index):
             self._probes.hit("engine behind the log at start")
-        if now.last_index > before.node.log.stable_index:
+        if now.last_index > before.state.log.stable_index:
             self._probes.hit("unconfirmed write survived a crash")
         if now.last_index < before.last_index:
             self._probes.hit("unconfirmed write lost by a crash")
@@ -177,11 +177,11 @@ class GroupInvariants:
         return any(_holds(raft, index, term) for raft in rafts)
 
     def _note_promise(self, replica: int, raft: Raft) -> None:
-        if raft.node.after() == 0:
+        if raft.state.after() == 0:
             self._hard_states[replica] = (raft.term, raft.vote)
         hard_state = self._hard_states.get(replica)
         if hard_state is not None:
-            index = raft.node.log.stable_index
+            index = raft.state.log.stable_index
             self._promises[replica] = Promise(*hard_state, index, raft.term_at(index))
 
     def _check_restart(self, replica: int, raft: Raft) -> None:

@@ -1,7 +1,7 @@
 """Simulated machines with one process each. The process may exit and restart, each time as a new *incarnation*.
 
-The machine's clock, disk and address persist. `DaemonProcess` runs a production `Daemon` as daemons/process/main.py does: it
-exits on a disk failure or an exception in a callback. `ClientProcess` runs a coroutine that uses the SDK.
+The machine's clock, disk and address persist. `DaemonProcess` runs a production `Daemon` as daemons/process/main.py
+does: it exits on a disk failure or an exception in a callback. `ClientProcess` runs a coroutine that uses the SDK.
 """
 
 from __future__ import annotations

@@ -249,8 +249,8 @@ class Store:
     def expect_cluster_version(self, cluster_version: ClusterVersion) -> None:
         """Note durably in the directory that it may hold data of `level`: releases that don't know that will refuse it.
 
-        Call this before anything of that level is written. Raises ClusterVersionTooHigh if this release doesn't know the level
-        itself, and DiskFailed.
+        Call this before anything of that level is written. Raises ClusterVersionTooHigh if this release doesn't know
+        the level itself, and DiskFailed.
         """
         if cluster_version.number > self.release.highest:
             raise ClusterVersionTooHigh(self._directory, cluster_version, self.release.name)
@@ -260,8 +260,8 @@ class Store:
     def admitted(self, number: int, cluster_version: ClusterVersion) -> None:
         """Note durably which number the group, which is at `level`, has given to this directory. Raises as above.
 
-        A member that replays its log after a crash may name too low a level. But only groups from MEMBERS_VERSION on give
-        numbers, and the identity has a place for one from there on.
+        A member that replays its log after a crash may name too low a level. But only groups from MEMBERS_VERSION on
+        give numbers, and the identity has a place for one from there on.
         """
         if number >= FIRST_GIVEN and cluster_version.number < MEMBERS_VERSION:
             cluster_version = self.release.cluster_version(MEMBERS_VERSION)
@@ -471,8 +471,8 @@ class Store:
         comes between that and the reset of the log, start-up resets the log by the rule in `boot`.
 
         Raises SnapshotDamaged if the snapshot can't be used; then nothing has changed. After any other error the
-        process must end: after DiskFailed it isn't known which state the disk holds, and ClusterVersionTooHigh says that this
-        release doesn't know the snapshot's level.
+        process must end: after DiskFailed it isn't known which state the disk holds, and ClusterVersionTooHigh says
+        that this release doesn't know the snapshot's level.
         """
         async with self._receiving:
             await self._install(snapshot_id, index, term, membership, hard_state)

@@ -382,7 +382,7 @@ class Rig(Cluster):
                     entry = raft.propose(command, self.now_ms)
                 except RaftRefusal:
                     return
-                waiting = raft.node.log.slice(raft.applied_index + 1, raft.last_index)
+                waiting = raft.state.log.slice(raft.applied_index + 1, raft.last_index)
                 position = len(peer.commands) + sum(e.kind == EntryKind.COMMANDS for e in waiting)
                 started.append(Started(position, entry.term))
 

@@ -34,7 +34,7 @@ OLD_VERSIONS = [
 """In CI, `STATES` in tests/machines/test_cluster_versions.py and the recorded logs stand for these."""
 
 
-@pytest.mark.parametrize("level", [*OLD_VERSIONS, CLUSTER_VERSIONS[VERSION]])
+@pytest.mark.parametrize("cluster_version", [*OLD_VERSIONS, CLUSTER_VERSIONS[VERSION]])
 def test_streams_of_commands_leave_the_same_rows(cluster_version: int) -> None:
     program = (
         f"from tests.machines.streams import state_digest; [print(state_digest(s, {cluster_version})) for s in {SEEDS}]"

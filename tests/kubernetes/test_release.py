@@ -349,7 +349,7 @@ def test_cluster_below_the_floor_is_refused_before_it_shrinks(five):
 
 
 @pytest.mark.parametrize(
-    ("levels", "version"),
+    ("cluster_versions", "version"),
     [
         ({"controller/0": 4, "controller/1": None, "1/0": 4}, 4),
         ({"controller/0": 5, "controller/1": 0, "1/0": 0}, 5),  # new replicas are catching up

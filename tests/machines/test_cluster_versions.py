@@ -177,7 +177,7 @@ def test_every_declared_command_is_in_a_codec() -> None:
     assert declared == {kind for codec in CODECS.values() for kind in codec.kinds.values()}
 
 
-@pytest.mark.parametrize("level", STATES)
+@pytest.mark.parametrize("cluster_version", STATES)
 def test_the_same_commands_leave_the_same_rows(cluster_version: int) -> None:
     assert state_digest(STREAM, cluster_version) == STATES[cluster_version]
 

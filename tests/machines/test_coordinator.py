@@ -86,7 +86,7 @@ def test_a_new_leader_aborts_what_is_undecided_and_nothing_else() -> None:
     assert list(replica.machine.open) == [begun, fenced, committed], "all of them have yet to be told"
 
 
-@pytest.mark.parametrize("map_time_ms", [0, NOW_MS])
+@pytest.mark.parametrize("cluster_time_ms", [0, NOW_MS])
 def test_a_doubt_about_an_unknown_txid_is_an_abort_that_has_ended(cluster_time_ms: int) -> None:
     """Also before the coordinators know what time it is."""
     replica = coordinators(cluster_time_ms)

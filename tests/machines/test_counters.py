@@ -276,7 +276,7 @@ def test_a_retry_gets_the_recorded_reply_after_a_shard_move(group: Counters, dur
 # ---- refusals before the session
 
 
-@pytest.mark.parametrize("level", range(Incr.since))
+@pytest.mark.parametrize("cluster_version", range(Incr.since))
 def test_a_group_below_cluster_version_2_refuses_it_and_records_nothing(group: Counters, cluster_version: int) -> None:
     group.machine.set_cluster_version(cluster_version)
     assert Incr in group.machine.above, "so the leader keeps it out of the log"

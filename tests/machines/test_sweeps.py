@@ -41,7 +41,7 @@ def one_pass(
     return [" ".join(rows) for rows in examined]
 
 
-@pytest.mark.parametrize("level", [0, 1])
+@pytest.mark.parametrize("cluster_version", [0, 1])
 def test_below_cluster_version_2_all_rows_are_examined(engine: DictEngine, cluster_version: int) -> None:
     assert one_pass(engine, cluster_version) == ["x0 x1 x2 x3", "x4 x5 y0 y1", "y2 y3 y4 y5"]
     assert one_pass(engine, cluster_version) == ["x3 x4 x5 y3", "y4 y5"]

@@ -279,7 +279,7 @@ def test_a_copy_converges_from_any_number(is_group: bool) -> None:
     assert reloaded(table).removed_num == table.users.removed_num > 0
 
 
-@pytest.mark.parametrize("level", range(UpdateUsers.since))
+@pytest.mark.parametrize("cluster_version", range(UpdateUsers.since))
 def test_nothing_is_stored_below_the_users_cluster_version(cluster_version: int) -> None:
     rng, table = random.Random(0), Table(cluster_version, init=False)
     replicas = [table, copy_at(cluster_version), copy_at(cluster_version, is_group=False)]

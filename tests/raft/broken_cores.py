@@ -45,23 +45,23 @@ class CountsAnyAck(Replication):
     """Acks count for reads whichever round they answer."""
 
     def on_reply(self, message: AppendReply) -> None:
-        super().on_reply(replace(message, round=self.node.round))
+        super().on_reply(replace(message, round=self.state.round))
 
 
 class ReadsBeforeNoop(Reads):
     """Reads are not held until the leader has committed in its term."""
 
     def flush(self) -> None:
-        if self.queued is not None and self.node.role == "leader":
-            self.node.replication.begin_round()
+        if self.queued is not None and self.state.role == "leader":
+            self.state.replication.begin_round()
         else:
             super().flush()
 
     def round_began(self, round_number: int) -> None:
-        term_start = self.node.replication.term_start
-        self.node.replication.term_start = 0
+        term_start = self.state.replication.term_start
+        self.state.replication.term_start = 0
         super().round_began(round_number)
-        self.node.replication.term_start = term_start
+        self.state.replication.term_start = term_start
 
 
 class VotesForAnybody(Election):
@@ -96,10 +96,10 @@ class CommitsUnmatched(Following):
 
     def on_append(self, message: AppendEntries) -> None:
         super().on_append(message)
-        node = self.node
-        commit = min(message.commit, node.log.last_index)
-        if commit > node.commit_index and node.leader == message.source and not node.installing:
-            node.replication.commit_to(commit)
+        state = self.state
+        commit = min(message.commit, state.log.last_index)
+        if commit > state.commit_index and state.leader == message.source and not state.installing:
+            state.replication.commit_to(commit)
 
 
 class CutsAlways(Following):
@@ -107,12 +107,12 @@ class CutsAlways(Following):
 
     def on_append(self, message: AppendEntries) -> None:
         self.follow(message.source)
-        node = self.node
+        state = self.state
         end = message.prev_index + len(message.entries)
-        known = node.log.term_at(message.prev_index) == message.prev_term
-        if known and node.commit_index <= end < node.log.last_index and not node.installing:
-            node.log.truncate(end + 1)
-            node.changes.truncated(end + 1)
+        known = state.log.term_at(message.prev_index) == message.prev_term
+        if known and state.commit_index <= end < state.log.last_index and not state.installing:
+            state.log.truncate(end + 1)
+            state.changes.truncated(end + 1)
         super().on_append(message)
 
 
@@ -120,28 +120,28 @@ class ReportsCommitIndex(Doubt):
     """A doubt ends at the leader's commit index instead of its last index."""
 
     def on_request(self, message: LogEndRequest) -> None:
-        node = self.node
-        node.send(message.source, LogEndReply(node.term, node.replica, message.context, node.commit_index))
+        state = self.state
+        state.send(message.source, LogEndReply(state.term, state.replica, message.context, state.commit_index))
 
 
 def part(name: str, kind: type) -> Callable[..., Raft]:
     """A Raft with one part replaced."""
 
-    def make(*args: Any, **state: Any) -> Raft:
-        raft = Raft(*args, **state)
-        node = raft.node
+    def make(*args: Any, **start: Any) -> Raft:
+        raft = Raft(*args, **start)
+        state = raft.state
         if name == "changes":
-            node.changes = kind(node, state["start_membership"])
+            state.changes = kind(state, start["start_membership"])
         elif name == "log":
-            node.log = kind(state["start_index"], state["start_term"], state["timestamp_ms"], state["entries"])
+            state.log = kind(start["start_index"], start["start_term"], start["timestamp_ms"], start["entries"])
         elif name == "following":
-            raft._following = kind(node)
+            raft._following = kind(state)
             raft._handlers[AppendEntries] = raft._following.on_append
-            node.snapshots.following = raft._following
+            state.snapshots.following = raft._following
         elif name == "doubt":
-            raft._handlers[LogEndRequest] = kind(node).on_request
+            raft._handlers[LogEndRequest] = kind(state).on_request
         else:
-            setattr(node, name, kind(node))
+            setattr(state, name, kind(state))
         return raft
 
     return make

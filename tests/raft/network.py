@@ -234,15 +234,15 @@ class Server:
         if truncated > self.truncations:
             self.truncations = truncated
             self.cluster.probes["cut off"] += 1
-        for p in raft.node.progress.values():
-            if len(p.inflight) >= raft.node.config.inflight_messages_max:
+        for p in raft.state.progress.values():
+            if len(p.inflight) >= raft.state.config.inflight_messages_max:
                 self.cluster.probes["window full"] += 1
         self.cluster.checker.check(raft, new, self.cluster.is_durable)
 
     def handle(self, raft: Raft, action: Action) -> None:
         cluster = self.cluster
         if isinstance(action, Send):
-            if action.after <= raft.node.persisted_seq:
+            if action.after <= raft.state.persisted_seq:
                 cluster.transmit(self.replica, action.to, action.message)
             else:
                 self.held.append(action)
@@ -283,7 +283,7 @@ class Server:
                 self.disk.write(persist)
             del self.syncing[: len(batch)]
             raft.persisted(batch[-1].seq)
-            seq = raft.node.persisted_seq
+            seq = raft.state.persisted_seq
             ready = [send for send in self.held if send.after <= seq]
             self.held = [send for send in self.held if send.after > seq]
             for send in ready:
@@ -337,7 +337,7 @@ class Server:
         if needed_from is None or not self.cluster.keeps_log:
             self.kept = []
             return
-        self.kept += raft.node.log.slice(raft.first_index, index)
+        self.kept += raft.state.log.slice(raft.first_index, index)
         self.kept = [entry for entry in self.kept if entry.index >= needed_from]
 
     def read_kept(self, wanted: EntriesWanted) -> None:
@@ -614,8 +614,8 @@ class Cluster:
         """Make a replica campaign immediately, as a TimeoutNow would."""
 
         def campaign(raft: Raft) -> None:
-            raft.node.now_ms = self.now_ms
-            raft.node.election.campaign(pre=False, transfer=True)
+            raft.state.now_ms = self.now_ms
+            raft.state.election.campaign(pre=False, transfer=True)
 
         self.servers[replica].step(campaign)
 

@@ -153,12 +153,12 @@ def overwritten_twice(make: MakeRaft = Raft) -> None:
     raft.step(AppendEntries(3, 1, 1, 3, (), 0, 2), 1)
     for action in raft.take_actions():
         if isinstance(action, Send) and isinstance(action.message, AppendReply) and action.message.ok:
-            durable = action.after <= raft.node.persisted_seq
+            durable = action.after <= raft.state.persisted_seq
             if durable and action.message.match_index > 0:
                 raise InvariantViolation("AckedBeforeDurable", str(action))
-    assert raft.node.log.stable_index == 0
+    assert raft.state.log.stable_index == 0
     raft.persisted(written[5].seq)
-    assert raft.node.log.stable_index == 1
+    assert raft.state.log.stable_index == 1
 
 
 def stale_ack(make: MakeRaft = Raft) -> Cluster:

@@ -135,12 +135,12 @@ def leader(raft: Raft, *, matched: bool = True) -> int:
 
 
 def ack(raft: Raft, source: int, index: int, now_ms: int = 0, round_number: int | None = None) -> None:
-    echoed = raft.node.round if round_number is None else round_number
+    echoed = raft.state.round if round_number is None else round_number
     raft.step(AppendReply(raft.term, source, True, index, index, 0, index, 0, echoed), now_ms)
 
 
 def reject(raft: Raft, source: int, prev: int, hint: tuple[int, int], last: int, now_ms: int = 0) -> None:
-    raft.step(AppendReply(raft.term, source, False, prev, hint[0], hint[1], last, 0, raft.node.round), now_ms)
+    raft.step(AppendReply(raft.term, source, False, prev, hint[0], hint[1], last, 0, raft.state.round), now_ms)
 
 
 def append(

@@ -35,7 +35,7 @@ def outrun(config: RaftConfig | None = None) -> tuple[Raft, tuple[Entry, ...]]:
     ack(raft, 3, raft.last_index)
     drain(raft)
     assert raft.log_needed_from() == 6
-    on_disk = raft.node.log.slice(7, 16)
+    on_disk = raft.state.log.slice(7, 16)
     raft.compact(16)
     raft.step(SnapshotReply(raft.term, 2, b"id", 10, True, False, 6), 0)
     return raft, on_disk
@@ -113,7 +113,7 @@ def test_entries_that_contradict_memory_are_never_sent() -> None:
 def test_heartbeat_uses_index_zero_while_the_previous_term_is_unknown() -> None:
     raft, on_disk = outrun(RaftConfig(1, promote_lag_entries_max=0))
     drain(raft)
-    now_ms = raft.node.now_ms + 100
+    now_ms = raft.state.now_ms + 100
     raft.tick(now_ms)
     (beat,) = sent(drain(raft), AppendEntries, 2)
     assert (beat.prev_index, beat.prev_term, beat.entries) == (6, raft.term, ())
@@ -136,8 +136,8 @@ def test_heartbeat_uses_index_zero_while_the_previous_term_is_unknown() -> None:
 def test_log_retention_ends_after_a_long_follower_silence() -> None:
     raft, _ = outrun()
     drain(raft)
-    begin_ms = raft.node.now_ms
-    end_ms = begin_ms + SILENT_TIMEOUTS_MAX * raft.node.config.election_timeout_ms_max
+    begin_ms = raft.state.now_ms
+    end_ms = begin_ms + SILENT_TIMEOUTS_MAX * raft.state.config.election_timeout_ms_max
     for now_ms in range(begin_ms, end_ms, 100):
         ack(raft, 3, raft.last_index, now_ms)
         raft.tick(now_ms)

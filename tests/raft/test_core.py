@@ -51,7 +51,7 @@ def test_group_time_continues_from_the_last_entry_on_the_leaders_clock() -> None
     last = Entry.make(1, 1, EntryKind.TICK, 5_000_000, b"")
     raft = follower(log=(last,))
     now_ms = leader(raft)
-    taken_over_ms = raft.node.replication.base_ms
+    taken_over_ms = raft.state.replication.base_ms
     assert raft.timestamp_ms >= 5_000_000
     entry = raft.propose(b"x", now_ms + 700)
     assert entry.timestamp_ms == 5_000_000 + now_ms + 700 - taken_over_ms
@@ -257,12 +257,12 @@ def test_transfer_to_a_replica_that_lost_its_log_is_refused() -> None:
 def test_transfer_ends_when_its_target_is_removed() -> None:
     raft = follower(voters=(1, 2, 3, 4))
     leader(raft)
-    raft.node.transfer.target = 3  # as if the order of events had been the other way round
-    raft.node.transfer.deadline_ms = 1 << 40
+    raft.state.transfer.target = 3  # as if the order of events had been the other way round
+    raft.state.transfer.deadline_ms = 1 << 40
     entry = Entry.make(raft.term, raft.last_index + 1, EntryKind.MEMBERSHIP, 0, Membership((1, 2, 4)).encode())
-    raft.node.log.append(entry)
-    raft.node.changes.appended(entry)
-    raft.node.replication.uncommitted_bytes += entry.size_bytes
+    raft.state.log.append(entry)
+    raft.state.changes.appended(entry)
+    raft.state.replication.uncommitted_bytes += entry.size_bytes
     assert TransferEnded(3) in drain(raft)
     assert raft.transferring is None
 
@@ -274,7 +274,7 @@ def test_candidate_defers_snapshot_installation() -> None:
     candidate(raft)
     drain(raft)
     raft.snapshot_stored(b"id", 1, 0)
-    assert not of(drain(raft), SnapshotComplete) and not raft.node.installing
+    assert not of(drain(raft), SnapshotComplete) and not raft.state.installing
     raft.step(append(2, 3, (0, 0)), 0)
     assert of(drain(raft), SnapshotComplete), "once it follows again"
 
@@ -286,7 +286,7 @@ def test_new_leader_drops_its_incoming_snapshot() -> None:
     leader(raft)
     raft.snapshot_stored(b"id", 1, 0)
     raft.snapshot_failed(b"id", 0)
-    assert drain(raft) == [] and raft.node.snapshots.reception is None
+    assert drain(raft) == [] and raft.state.snapshots.reception is None
 
 
 def test_unrequested_snapshot_is_released() -> None:
@@ -328,8 +328,8 @@ def test_removed_leader_steps_down_without_a_transfer_target() -> None:
     entry = raft.propose_membership(Remove(1), 0)
     drain(raft)
     ack(raft, 2, entry.index)
-    raft.node.election.counted[0].regressed = True
-    raft.node.election.recount()
+    raft.state.election.counted[0].regressed = True
+    raft.state.election.recount()
     actions = drain(raft)
     assert raft.role == "learner" and sent(actions, AppendEntries)
 
@@ -378,7 +378,7 @@ def test_a_leader_steps_down_when_one_write_takes_longer_than_10_s() -> None:
     """Consecutive slow writes don't add up to the timeout."""
     raft = follower()
     now_ms = leader(raft)
-    timeout_ms = raft.node.config.write_timeout_ms
+    timeout_ms = raft.state.config.write_timeout_ms
 
     def wait(for_ms: int) -> None:
         """Heartbeats come and go meanwhile."""

@@ -104,7 +104,7 @@ def test_log_end_reply_from_before_the_restart_is_ignored():
 
 def test_lost_log_end_request_is_repeated_once_per_heartbeat_interval():
     raft = doubtful(log=[1, 1])
-    interval_ms, asked_ms = raft.node.config.heartbeat_ms, []
+    interval_ms, asked_ms = raft.state.config.heartbeat_ms, []
     for now_ms in range(2 * interval_ms + 1):
         raft.step(append(1, 2, (2, 1), commit=2), now_ms)
         asked_ms += [now_ms for _ in sent(drain(raft), LogEndRequest)]

@@ -61,7 +61,7 @@ def test_rejoining_stale_node_does_not_block_an_election() -> None:
     leader_id = cluster.elect()
     behind, other = others(cluster, leader_id)
     cluster.isolate(behind)
-    cluster.raft(other).node.rng.seed(5)
+    cluster.raft(other).state.rng.seed(5)
     cluster.make_leader(other)  # the term grows without the one that is cut off
     cluster.propose(b"x", other)
     cluster.run(100)
@@ -347,6 +347,6 @@ def test_pulses_commit_nothing_and_confirm_no_read() -> None:
     assert following.leader == 1 and len(replies) == 2
     for reply in replies:
         leading.step(reply, now_ms + 900)
-    assert (leading.commit_index, leading.node.progress[2].acked_round) == (0, 0)
+    assert (leading.commit_index, leading.state.progress[2].acked_round) == (0, 0)
     leading.tick(now_ms + 1_500)
     assert leading.role == "leader"

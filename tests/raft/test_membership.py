@@ -191,7 +191,7 @@ def test_promoted_learner_counts_for_the_quorum() -> None:
     raft = follower(voters=(1, 2), learners=(3, 4))
     leader(raft)
     raft.propose_membership(Promote(3), 0)
-    assert len(raft.node.election.counted) == 2 and raft.membership.quorum == 2
+    assert len(raft.state.election.counted) == 2 and raft.membership.quorum == 2
 
 
 def test_the_next_leader_finishes_a_change_that_it_finds_in_its_log() -> None:

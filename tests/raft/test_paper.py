@@ -345,7 +345,7 @@ def test_5_3_a_leader_never_overwrites_or_deletes_entries_of_its_own_log() -> No
     raft = follower(log=(1, 2))
     leader(raft)
     before = raft.entries_from(1, 1 << 30)
-    raft.step(AppendReply(raft.term, 2, False, 2, 0, 0, 0, 0, raft.node.round), 0)
+    raft.step(AppendReply(raft.term, 2, False, 2, 0, 0, 0, 0, raft.state.round), 0)
     raft.step(append(1, 3, (0, 0), entries(1, 1, 1, 1)), 0)
     drain(raft)
     assert raft.entries_from(1, 1 << 30)[: len(before)] == before
@@ -625,5 +625,5 @@ def test_messages_of_an_older_term_have_no_effect() -> None:
 def test_the_core_is_built_of_plain_classes_with_slots() -> None:
     raft = follower()
     assert isinstance(raft, Raft)
-    for thing in (raft, raft.node, raft.node.log, raft.node.replication, raft.node.reads, raft.node.election):
+    for thing in (raft, raft.state, raft.state.log, raft.state.replication, raft.state.reads, raft.state.election):
         assert not hasattr(thing, "__dict__"), thing

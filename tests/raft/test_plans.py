@@ -199,8 +199,8 @@ def test_plan_reports_snapshot_progress() -> None:
     assert cluster.run(1000, lambda: raft.plan_waits_for == "the new replica copies the data")
     joins = raft.membership.given
     sent = Stream(joins, cluster.now_ms, snapshot_id=b"s", total_bytes=300 << 20, acked=12 << 20, asked=300 << 20)
-    raft.node.progress[joins].become_snapshot()
-    raft.node.snapshots.streams[joins] = sent
+    raft.state.progress[joins].become_snapshot()
+    raft.state.snapshots.streams[joins] = sent
     assert cluster.run(1000, lambda: raft.plan_waits_for == "the new replica copies the data: 12 of 300 MiB")
 
 

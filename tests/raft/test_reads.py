@@ -35,7 +35,7 @@ def test_a_read_before_the_no_op_is_committed_is_held_and_then_served() -> None:
 def test_acks_of_rounds_begun_before_the_read_do_not_confirm_it() -> None:
     raft = follower(voters=(1, 2, 3, 4, 5))
     leader(raft)
-    before = raft.node.round
+    before = raft.state.round
     raft.read(0)
     drain(raft)
     for source in (2, 3, 4, 5):
@@ -138,7 +138,7 @@ def test_duplicate_read_index_request_is_answered_and_duplicate_reply_ignored() 
     for _ in range(2):
         raft.step(ReadIndexReply(1, 2, asked.context, 1), 0)
     assert len(of(drain(raft), ReadReady)) == 1
-    assert not raft.node.reads.forwarded and not raft.node.reads.waiting
+    assert not raft.state.reads.forwarded and not raft.state.reads.waiting
 
 
 def test_on_step_down_queued_and_open_reads_fail_and_nothing_leaks() -> None:
@@ -153,7 +153,7 @@ def test_on_step_down_queued_and_open_reads_fail_and_nothing_leaks() -> None:
     failed = [i for f in of(actions, ReadFailed) for i in range(f.first_id, f.last_id + 1)]
     assert failed == [1, 2, 3, 4, 5]
     assert [reply.index for reply in sent(actions, ReadIndexReply, 3)] == [-1]
-    reads = raft.node.reads
+    reads = raft.state.reads
     assert not (reads.batches or reads.forwarded or reads.waiting or reads.queued)
 
 

@@ -188,9 +188,9 @@ def test_deposed_leaders_late_fsync_is_ignored() -> None:
     later = of(raft.take_actions(), Persist)
     raft.persisted(persist.seq)
     assert raft.commit_index == commit
-    assert raft.node.log.stable_index == 1, "index 2 holds another entry now, not yet on disk"
+    assert raft.state.log.stable_index == 1, "index 2 holds another entry now, not yet on disk"
     raft.persisted(later[-1].seq)
-    assert raft.node.log.stable_index == 2
+    assert raft.state.log.stable_index == 2
 
 
 def test_own_vote_persisted_after_a_lost_election_is_ignored() -> None:
@@ -255,7 +255,7 @@ def test_a_replica_whose_engine_is_ahead_of_its_log_restarts_the_log_there() -> 
             cluster.run(60)
         cluster.run(200)
         assert cluster.raft(slow.replica).applied_index == cluster.checker.commit_index
-        assert cluster.raft(slow.replica).node.log.stable_index < cluster.checker.commit_index
+        assert cluster.raft(slow.replica).state.log.stable_index < cluster.checker.commit_index
         slow.crash()
         slow.sync_ms_max = None
         slow.boot()
@@ -294,7 +294,7 @@ def test_regressed_follower_is_reported_and_excluded_from_quorums() -> None:
     raft.read(now_ms)
     drain(raft)
     ack(raft, 3, another.index, now_ms)
-    assert not raft.node.reads.waiting and raft.node.reads.batches, "and confirm no read"
+    assert not raft.state.reads.waiting and raft.state.reads.batches, "and confirm no read"
     ack(raft, 2, another.index, now_ms)
     assert raft.commit_index == another.index
 
@@ -322,7 +322,7 @@ def test_wiped_directory_with_its_old_member_id_is_detected() -> None:
     server.boot()
     cluster.run(1000)
     assert cluster.probes["PeerRegressed"] == 1
-    assert [p.replica for p in cluster.raft(leader_id).node.election.counted] != [victim]
+    assert [p.replica for p in cluster.raft(leader_id).state.election.counted] != [victim]
 
 
 def test_proposals_on_a_partitioned_leader_are_bounded() -> None:

@@ -139,7 +139,7 @@ def test_no_term_or_vote_is_written_while_the_wal_is_swapped() -> None:
     actions = raft.take_actions()
     assert raft.vote == 3 and not of(actions, Persist)
     (reply,) = of(actions, Send)
-    assert reply.after > raft.node.next_seq - 1, "the vote waits for a Persist still to come"
+    assert reply.after > raft.state.next_seq - 1, "the vote waits for a Persist still to come"
     raft.snapshot_installed(b"id", 0)
     (persist,) = of(raft.take_actions(), Persist)
     assert persist.hard_state is not None and persist.hard_state.vote == 3 and persist.seq == reply.after
@@ -162,7 +162,7 @@ def test_appends_during_a_snapshot_can_make_it_obsolete() -> None:
     raft.snapshot_stored(b"id", 10, 0)
     actions = drain(raft)
     assert [(r.done, r.match_index) for r in sent(actions, SnapshotReply)] == [(True, 5)]
-    assert raft.last_index == 5 and raft.node.snapshots.reception is None
+    assert raft.last_index == 5 and raft.state.snapshots.reception is None
 
 
 @pytest.mark.parametrize("commit", [2, 4, 5])
@@ -171,10 +171,10 @@ def test_appends_in_the_iteration_of_the_last_chunk_make_a_snapshot_obsolete(com
     raft = follower(log=(1, 1), term=3)
     raft.step(chunk(4, 0), 0)
     drain(raft)
-    while raft.node.snapshots.reception is not None and raft.node.snapshots.reception.received < len(BODY):
-        raft.snapshot_stored(b"id", raft.node.snapshots.reception.received, 0)
+    while raft.state.snapshots.reception is not None and raft.state.snapshots.reception.received < len(BODY):
+        raft.snapshot_stored(b"id", raft.state.snapshots.reception.received, 0)
         drain(raft)
-        raft.step(chunk(4, raft.node.snapshots.reception.received), 0)
+        raft.step(chunk(4, raft.state.snapshots.reception.received), 0)
         drain(raft)
     raft.snapshot_stored(b"id", len(BODY), 0)
     raft.step(append(3, 2, (2, 1), entries(2, 2, 3, first=3), commit=commit), 0)
@@ -243,7 +243,7 @@ def test_outdated_snapshot_is_released_and_requested_again() -> None:
     raft.snapshot_offered(2, b"old", 4, 1, MEMBERS, 9, 0)
     assert of(drain(raft), SnapshotReleased) == [SnapshotReleased(2, b"old")]
     raft.tick(raft.next_deadline_ms)
-    raft.tick(raft.node.now_ms + 500)
+    raft.tick(raft.state.now_ms + 500)
     assert SnapshotWanted(2) in drain(raft)
 
 
@@ -277,7 +277,7 @@ def test_unacknowledged_chunks_are_resent_after_a_timeout() -> None:
     drain(raft)
     again: list[int] = []
     for step in range(1, 7):
-        now_ms = raft.node.now_ms + 100
+        now_ms = raft.state.now_ms + 100
         ack(raft, 3, raft.last_index, now_ms)
         raft.tick(now_ms)
         again += wanted(raft)
@@ -300,7 +300,7 @@ def test_a_snapshot_that_the_receiver_cannot_use_is_replaced_after_a_pause() -> 
     answer(raft, 0, failed=True)
     actions = drain(raft)
     assert of(actions, SnapshotReleased) == [SnapshotReleased(2, b"id")] and not of(actions, SnapshotWanted)
-    now_ms = raft.node.now_ms + 500
+    now_ms = raft.state.now_ms + 500
     ack(raft, 3, raft.last_index, now_ms)
     raft.tick(now_ms)
     assert SnapshotWanted(2) in drain(raft)
@@ -317,7 +317,7 @@ def test_snapshot_for_an_unreachable_follower_is_released_after_a_timeout() -> N
     raft = streaming()
     released: list[SnapshotReleased] = []
     for step in range(110):
-        now_ms = raft.node.now_ms + 100
+        now_ms = raft.state.now_ms + 100
         ack(raft, 3, raft.last_index, now_ms)
         raft.tick(now_ms)
         released += of(drain(raft), SnapshotReleased)
@@ -384,14 +384,14 @@ def test_chunk_writes_from_before_a_snapshot_restarted_are_ignored() -> None:
     assert [one.message.offset for one in of(drain(raft), SnapshotChunkReceived)] == [0, 0, 0, 10]
     raft.snapshot_stored(b"id", 10, 0)  # the first chunk, which the old snapshot has replaced
     raft.snapshot_stored(b"old", 10, 0)
-    reception = raft.node.snapshots.reception
+    reception = raft.state.snapshots.reception
     assert reception is not None and (reception.stored, reception.received, reception.storing) == (0, 20, 2)
     for end in (10, 20, 30, 40, len(BODY)):
         raft.snapshot_stored(b"id", end, 0)
         if end >= 20 and end < len(BODY):
             raft.step(chunk(20, end), 0)
     assert len(of(drain(raft), SnapshotComplete)) == 1
-    assert not raft.node.snapshots.pending_writes
+    assert not raft.state.snapshots.pending_writes
 
 
 def test_a_failed_installation_leaves_log_and_state_as_they_were() -> None:
@@ -412,7 +412,7 @@ def test_leader_polls_the_installation_with_an_empty_chunk() -> None:
     drain(raft)
     seen: list[InstallSnapshot] = []
     for _ in range(5):
-        now_ms = raft.node.now_ms + 100
+        now_ms = raft.state.now_ms + 100
         ack(raft, 3, raft.last_index, now_ms)
         raft.tick(now_ms)
         seen += sent(drain(raft), InstallSnapshot, 2)
@@ -476,7 +476,7 @@ def test_log_above_the_pin_limit_is_not_pinned() -> None:
 def test_a_slow_snapshot_stops_neither_heartbeats_nor_appends_nor_commits() -> None:
     raft = streaming()
     drain(raft)
-    now_ms = raft.node.now_ms
+    now_ms = raft.state.now_ms
     for _ in range(4):
         now_ms += 100
         entry = raft.propose(b"x", now_ms)

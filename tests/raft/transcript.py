@@ -187,7 +187,7 @@ class Transcript:
             self.do_boot(str(replica))
 
     def do_log(self, replica: str, terms: str, term: str = "") -> None:
-        """Restart a node with a log of these terms (and in this term, if not the last of them)."""
+        """Restart a replica with a log of these terms (and in this term, if not the last of them)."""
         peer = self.peers[int(replica)]
         peer.raft = None
         numbers = [int(word) for word in terms.split(",")]
@@ -198,7 +198,7 @@ class Transcript:
         self.do_boot(replica)
 
     def do_keep(self, replica: str, count: str) -> None:
-        """Restart a node on an old copy of its directory: with this many entries, and nothing applied."""
+        """Restart a replica on an old copy of its directory: with this many entries, and nothing applied."""
         peer = self.peers[int(replica)]
         peer.raft = None
         del peer.disk.entries[int(count) :]
@@ -241,7 +241,7 @@ class Transcript:
         self.drain(peer)
 
     def do_tick(self, replica: str, by: str) -> None:
-        """Let time pass for one node, or for `all`; each is ticked once, then."""
+        """Let time pass for one replica, or for `all`; each is ticked once, then."""
         self.now_ms += int(by)
         for peer in self.peers.values():
             if peer.raft is not None and replica in ("all", str(peer.replica)):
@@ -249,7 +249,7 @@ class Transcript:
                 self.drain(peer)
 
     def do_campaign(self, replica: str) -> None:
-        """Let the node's election timeout pass, for it alone."""
+        """Let the replica's election timeout pass, for it alone."""
         peer, raft = self.up(replica)
         self.now_ms = max(self.now_ms, raft.next_deadline_ms)
         raft.tick(self.now_ms)
@@ -320,7 +320,7 @@ class Transcript:
         self.cuts = set()
 
     def do_lose(self, kind: str = "", to: str = "", source: str = "") -> None:
-        """Drop pending messages: all, or those of one kind, to or from one node."""
+        """Drop pending messages: all, or those of one kind, to or from one replica."""
         kept = []
         for mail in self.mail:
             name = type(mail[2]).__name__
@@ -368,16 +368,16 @@ class Transcript:
             )
 
     def do_terms(self) -> None:
-        """Print the terms of each node's entries."""
+        """Print the terms of each replica's entries."""
         for peer in self.peers.values():
             raft = peer.raft
             if raft is not None:
-                terms = " ".join(str(entry.term) for entry in raft.node.log.entries)
+                terms = " ".join(str(entry.term) for entry in raft.state.log.entries)
                 self.say(f"{peer.replica}: {terms}")
 
     def do_progress(self, replica: str) -> None:
         _, raft = self.up(replica)
-        for p in raft.node.progress.values():
+        for p in raft.state.progress.values():
             window = f"inflight={len(p.inflight)}/{p.inflight_bytes}"
             self.say(
                 f"{p.replica} {p.state.value} match={p.match} next={p.next} {window}"
@@ -422,7 +422,7 @@ class Transcript:
         me = peer.replica
         match action:
             case Send():
-                if action.after <= raft.node.persisted_seq:
+                if action.after <= raft.state.persisted_seq:
                     self.post(peer, action)
                 else:
                     peer.held.append(action)

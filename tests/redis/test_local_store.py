@@ -98,14 +98,14 @@ def test_the_log_holds_what_changes_and_not_the_value() -> None:
         connection, transport = rig.connect()
         connection.data_received(packed("SET", "k", "x" * 500_000))
         await rig.rig.commit_all()
-        before = rig.rig.replica.raft.node.log.last_index
+        before = rig.rig.replica.raft.state.log.last_index
         connection.data_received(many("APPEND k ab", "APPEND k cd", "APPEND new x", "APPEND new y"))
         connection.data_received(many("EXPIRE k 100", "PERSIST k", "TTL k", "PEXPIRE k 90000 NX", "TTL k"))
         for _ in range(16):
             await rig.rig.commit_all()
         appended = b"+OK\r\n:500002\r\n:500004\r\n:1\r\n:2\r\n"
         assert transport.sent == appended + b":1\r\n:1\r\n:-1\r\n:1\r\n:90\r\n"
-        log = rig.rig.replica.raft.node.log
+        log = rig.rig.replica.raft.state.log
         assert sum(len(entry.data) for entry in log.slice(before + 1, log.last_index)) < 2_000
 
     on_a_leader(script)

@@ -23,7 +23,7 @@ from raftkv.sim.scenario import load
 from tests.redis.rig import RedisRig, decoded, many, on_a_leader
 from tests.redis.simulated import GatewayRig
 
-CLUSTER_VERSIONS = pytest.mark.parametrize("level", [FLOOR.number, PRESENT.highest])
+CLUSTER_VERSIONS = pytest.mark.parametrize("cluster_version", [FLOOR.number, PRESENT.highest])
 SKIPPED = "TRYAGAIN the command was not executed, because an earlier command of its pipeline failed"
 
 
@@ -56,7 +56,7 @@ def test_no_write_overtakes_one_that_waits_for_a_lock(cluster_version: int, writ
     on_a_leader(script, cluster_version=cluster_version)
 
 
-@pytest.mark.parametrize(("level", "kind"), [(FLOOR.number, TxnCommit), (PRESENT.highest, WriteRun)])
+@pytest.mark.parametrize(("cluster_version", "kind"), [(FLOOR.number, TxnCommit), (PRESENT.highest, WriteRun)])
 @pytest.mark.parametrize(
     ("commands", "replies", "values"),
     [
@@ -150,7 +150,7 @@ def test_a_log_entry_has_no_more_writes_than_its_limit(monkeypatch: pytest.Monke
         transports = [rig.send(*(f"SET {name}{number} 1" for number in range(7))) for name in "ab"]
         await rig.settle()
         assert [decoded(each.sent) for each in transports] == [[b"OK"] * 7] * 2
-        entries = replica.raft.node.log.slice(before + 1, replica.raft.last_index)
+        entries = replica.raft.state.log.slice(before + 1, replica.raft.last_index)
         runs = [replica.machine.codec.decode_entry(entry.data) for entry in entries]
         assert sorted(sum(len(run.steps) for run in each) for each in runs) == [3, 3, 4, 4]
 
@@ -223,7 +223,7 @@ def test_a_pipeline_spans_groups_without_coordinators(cluster_version: int) -> N
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("cluster", [{"level": FLOOR.number}, {"coordinators": 0}], ids=str)
+@pytest.mark.parametrize("cluster", [{"cluster_version": FLOOR.number}, {"coordinators": 0}], ids=str)
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_the_scenario_passes_without_write_runs_or_coordinators(cluster: dict[str, int], seed: int) -> None:
     scenario = load("pipelines")

@@ -103,10 +103,10 @@ def ack_before_fsync(patch: pytest.MonkeyPatch) -> None:
 
 def leader_counts_itself_at_once(patch: pytest.MonkeyPatch) -> None:
     def maybe_commit(self: Replication) -> None:
-        node = self.node
-        election = node.election
-        index = election.quorum_of([p.match for p in election.counted], node.log.last_index)
-        if index > node.commit_index and self.may_commit(index):
+        state = self.state
+        election = state.election
+        index = election.quorum_of([p.match for p in election.counted], state.log.last_index)
+        if index > state.commit_index and self.may_commit(index):
             self.commit_to(index)
 
     patch.setattr(Replication, "maybe_commit", maybe_commit)
@@ -153,13 +153,13 @@ def read_before_own_term_commit(patch: pytest.MonkeyPatch) -> None:
     flush, began = Reads.flush, Reads.round_began
 
     def flush_now(self: Reads) -> None:
-        if self.queued is not None and self.node.role == "leader":
-            self.node.replication.begin_round()
+        if self.queued is not None and self.state.role == "leader":
+            self.state.replication.begin_round()
         else:
             flush(self)
 
     def round_began(self: Reads, round_number: int) -> None:
-        replication = self.node.replication
+        replication = self.state.replication
         term_start, replication.term_start = replication.term_start, 0
         began(self, round_number)
         replication.term_start = term_start
@@ -172,7 +172,7 @@ def any_ack_confirms_a_read(patch: pytest.MonkeyPatch) -> None:
     on_reply = Replication.on_reply
 
     def count_all(self: Replication, message: AppendReply) -> None:
-        on_reply(self, replace(message, round=self.node.round))
+        on_reply(self, replace(message, round=self.state.round))
 
     patch.setattr(Replication, "on_reply", count_all)
 

@@ -67,7 +67,7 @@ def own_doubt_ignored(patch: pytest.MonkeyPatch) -> None:
     count = Election._count
 
     def count_own(self: Election) -> None:
-        self.doubtful.discard(self.node.replica)
+        self.doubtful.discard(self.state.replica)
         count(self)
 
     patch.setattr(Election, "_count", count_own)
@@ -88,16 +88,16 @@ def doubt_ends_at_first_append(patch: pytest.MonkeyPatch) -> None:
     on_append = Following.on_append
 
     def end_doubt(self: Following, message: AppendEntries) -> None:
-        self.node.end_doubt()
+        self.state.end_doubt()
         on_append(self, message)
 
     patch.setattr(Following, "on_append", end_doubt)
 
 
 def has_leaders_commit(self: Doubt) -> bool:
-    node = self.node
-    is_durable = node.commit_index <= node.log.stable_index
-    return node.leader is not None and is_durable and node.log.term_at(node.commit_index) == node.term
+    state = self.state
+    is_durable = state.commit_index <= state.log.stable_index
+    return state.leader is not None and is_durable and state.log.term_at(state.commit_index) == state.term
 
 
 def checked_before_checksums(patch: pytest.MonkeyPatch) -> None:
@@ -142,7 +142,7 @@ INTEGRITY_ABLATIONS = {
         setting(Doubt, "has_regained_entries", has_leaders_commit), TAILS, ("DoubtOutlastsLoss",)
     ),
     "doubt ends in a later term, without its entry": Ablation(
-        setting(Doubt, "has_regained_entries", lambda self: self.node.term > self.term),
+        setting(Doubt, "has_regained_entries", lambda self: self.state.term > self.term),
         TAILS,
         ("DoubtOutlastsLoss",),
     ),

@@ -15,7 +15,7 @@ from raftkv.client import kv
 from raftkv.client.kv import RaftKV
 from raftkv.client.undo import prefixes
 from raftkv.client.undo.changes import check_floor
-from raftkv.client.undo.cut import Cut
+from raftkv.client.undo.cut import UndoCut
 from raftkv.client.undo.prefixes import UndoPlan
 from raftkv.client.undo.rules import Journal
 from raftkv.client.undo.steps import Step
@@ -95,24 +95,24 @@ def values_dropped(patch: pytest.MonkeyPatch) -> None:
 
 
 def transactions_cut_by_time(patch: pytest.MonkeyPatch) -> None:
-    async def nothing(self: Cut) -> None:
+    async def nothing(self: UndoCut) -> None:
         pass
 
-    patch.setattr(Cut, "close_over_transactions", nothing)
+    patch.setattr(UndoCut, "close_over_transactions", nothing)
 
 
 def earlier_changes_of_the_key_ignored(patch: pytest.MonkeyPatch) -> None:
-    def lower_one(self: Cut, shard: int, key: bytes, revision: int, txn: bytes, era: int) -> None:
+    def lower_one(self: UndoCut, shard: int, key: bytes, revision: int, txn: bytes, era: int) -> None:
         update = "UPDATE changes SET era = ? WHERE shard = ? AND key = ? AND revision = ?"
         self._database.execute(update, (era, shard, key, revision))
 
-    patch.setattr(Cut, "_lower_key", lower_one)
+    patch.setattr(UndoCut, "_lower_key", lower_one)
 
 
 def trimmed_parts_ignored(patch: pytest.MonkeyPatch) -> None:
     fill = UndoPlan._fill
 
-    async def fill_untrimmed(self: UndoPlan, cut: Cut, pinned: RaftKV, journal: Journal) -> None:
+    async def fill_untrimmed(self: UndoPlan, cut: UndoCut, pinned: RaftKV, journal: Journal) -> None:
         for state in journal.states.values():
             state.trimmed_txn_ms = 0
         await fill(self, cut, pinned, journal)
@@ -187,10 +187,10 @@ def versions_not_validated(patch: pytest.MonkeyPatch) -> None:
 
 
 def entangled_transactions_accepted(patch: pytest.MonkeyPatch) -> None:
-    async def nothing(self: Cut, shards: object) -> None:
+    async def nothing(self: UndoCut, shards: object) -> None:
         pass
 
-    patch.setattr(Cut, "note_foreign_transactions", nothing)
+    patch.setattr(UndoCut, "note_foreign_transactions", nothing)
 
 
 def always_refused(patch: pytest.MonkeyPatch) -> None:
@@ -245,7 +245,7 @@ UNDO_ABLATIONS = {
     "bulk writer doesn't split its batch": Ablation(batches_not_split, BULK, ("BulkWritersSplit",)),
     "undo ignores a transaction's other changes": Ablation(transactions_cut_by_time, SKEW, TOTAL),
     "undo ignores a key's later changes": Ablation(earlier_changes_of_the_key_ignored, SKEW, TOTAL),
-    "undo doesn't look back": Ablation(returning(Cut, "add_earlier", None), SKEW, TOTAL),
+    "undo doesn't look back": Ablation(returning(UndoCut, "add_earlier", None), SKEW, TOTAL),
     "undo ignores trimmed parts": Ablation(trimmed_parts_ignored, SKEW, TOTAL),
     "undo accepts entangled transactions": Ablation(entangled_transactions_accepted, TRUE_CLOCKS, TOTAL),
     "undo reads live journals": Ablation(live_journals, WRITTEN, TOTAL),

@@ -13,7 +13,7 @@ from raftkv.storage.identity import Identity
 from tests.storage.store_helpers import Machine, opened
 
 
-@pytest.mark.parametrize("level", range(PRESENT.highest + 1))
+@pytest.mark.parametrize("cluster_version", range(PRESENT.highest + 1))
 def test_the_field_is_appended_only_while_it_is_set(cluster_version: int) -> None:
     without = Identity("shardkv", 1, 0, (0, 1), b"c" * 16, b"s" * 16, PRESENT.cluster_version(cluster_version))
     required = replace(without, requires_key=True)

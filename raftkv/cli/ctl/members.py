@@ -324,7 +324,7 @@ def _no_such_replica(group: Group, target: ReplicaName, members: Members) -> str
 
 def _member_list(group: Group, members: Members) -> str:
     """List a group's members: `the members are 1/0 at h1:7100 and 1/1 at h2:7100`."""
-    names = [f"{group.name}/{member.place} at {member.address}" for member in sorted(members.members)]
+    names = [f"{group.name}/{member.replica_id} at {member.address}" for member in sorted(members.members)]
     return f"the members are {' and '.join(filter(None, [', '.join(names[:-1]), names[-1]]))}"
 
 
@@ -414,7 +414,7 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
         # Their admission advice came from members that no longer respond.
         text = f"in {group}, only daemons with empty data directories respond, and no member is available to admit them"
     else:
-        names = " and ".join(f"{group.name}/{member.place}" for member in view.living)
+        names = " and ".join(f"{group.name}/{member.replica_id}" for member in view.living)
         if len(view.living) >= members.quorum:
             return LocalFailure(
                 f"{what}: there is no leader of {group}, although a majority responds ({names}): check their logs",

@@ -10,7 +10,7 @@ _IDENTIFIERS = frozenset({  # addresses, random IDs, and words from a fixed voca
     "repair", "replica", "request", "role", "shards", "state", "store_id", "time", "version", "via", "zone",
 })  # fmt: skip
 _MESSAGES = frozenset({  # RaftKV's own sentences, which may pass on an error, and so are cut at a `_QUOTATION`
-    "admission", "doubles", "error", "foreign", "cluster_version_waits_for", "not_ready", "notices", "problem", "problems",
+    "admission", "doubles", "error", "foreign", "level_waits_for", "not_ready", "notices", "problem", "problems",
     "reason", "refusals", "slowed_by", "text", "unanswered", "unsafe", "waiting", "waits_for", "warnings",
     "without_auth",
 })  # fmt: skip

@@ -33,10 +33,10 @@ _YAML_TAGS = ("str", "int", "float", "bool", "null", "timestamp", "map", "seq")
 _HARMLESS_TAGS = {None, "!", *(f"tag:yaml.org,2002:{name}" for name in _YAML_TAGS)}
 
 
-class Node(NamedTuple):
+class Nested(NamedTuple):
     """A scalar, list or table, and the line on which it begins; 0 if that is unknown."""
 
-    value: str | list[Node] | dict[str, Node]
+    value: str | list[Nested] | dict[str, Nested]
     line: int = 0
 
 
@@ -87,10 +87,10 @@ def _with_quoted_scalars(text: str) -> Iterator[str]:
         yield token
 
 
-def _toml_node(item: Any) -> Node:
+def _toml_node(item: Any) -> Nested:
     if isinstance(item, dict):
-        return Node({name: _toml_node(value) for name, value in item.items()})
-    return Node([_toml_node(value) for value in item] if isinstance(item, list) else item)
+        return Nested({name: _toml_node(value) for name, value in item.items()})
+    return Nested([_toml_node(value) for value in item] if isinstance(item, list) else item)
 
 
 def read_yaml(text: str) -> Iterator[Record]:
@@ -135,19 +135,19 @@ class _Composer:
         self._text = text
         self._events: Iterator[Any] = events
         self._nodes = 0
-        self._anchors: dict[str, tuple[Node, int]] = {}  # each with its number of nodes
+        self._anchors: dict[str, tuple[Nested, int]] = {}  # each with its number of nodes
 
-    def document(self) -> Node:
+    def document(self) -> Nested:
         """Return the only document that is not empty."""
-        roots: list[Node] = []
+        roots: list[Nested] = []
         for event in self._events:
             if _is(event, "DocumentStart") and (root := self._node(next(self._events), 0)).value != "":
                 if roots:
                     raise Unreadable("a second YAML document begins here: import each from its own file", root.line)
                 roots.append(root)
-        return roots[0] if roots else Node({})
+        return roots[0] if roots else Nested({})
 
-    def _node(self, event: Any, depth: int) -> Node:
+    def _node(self, event: Any, depth: int) -> Nested:
         line, before = event.start_mark.line + 1, self._nodes
         if _is(event, "Alias"):
             if event.anchor not in self._anchors:
@@ -166,11 +166,11 @@ class _Composer:
         self._count(1, line)
         self._anchors.pop(event.anchor, None)
         if _is(event, "Scalar"):
-            node = Node(event.value, line)
+            node = Nested(event.value, line)
         elif _is(event, "SequenceStart"):
-            node = Node([self._node(first, depth + 1) for first in self._until("SequenceEnd")], line)
+            node = Nested([self._node(first, depth + 1) for first in self._until("SequenceEnd")], line)
         else:
-            node = Node(self._mapping(depth + 1), line)
+            node = Nested(self._mapping(depth + 1), line)
         if event.anchor is not None:
             self._anchors[event.anchor] = node, self._nodes - before
         return node
@@ -185,9 +185,9 @@ class _Composer:
         if self._text[start - 1 : start] == "?" and event.end_mark.index > start:  # [?x] would be [{x: }]
             raise Unreadable("between brackets or braces, text that begins with ? is supported only in quotes", line)
 
-    def _mapping(self, depth: int) -> dict[str, Node]:
-        own: dict[str, Node] = {}
-        merged: dict[str, Node] = {}
+    def _mapping(self, depth: int) -> dict[str, Nested]:
+        own: dict[str, Nested] = {}
+        merged: dict[str, Nested] = {}
         for event in self._until("MappingEnd"):
             name, line = self._node(event, depth)
             if not isinstance(name, str):
@@ -229,12 +229,12 @@ class _Flattener:
         self._keys: set[str] = set()
         self._size_bytes = 0
 
-    def records(self, root: Node) -> Iterator[Record]:
+    def records(self, root: Nested) -> Iterator[Record]:
         if not isinstance(root.value, dict):
             raise Unreadable("the document must be a mapping of names to values, as in `name: value`", root.line)
         return self._table(root.value, "", 1)
 
-    def _table(self, table: dict[str, Node], path: str, depth: int) -> Iterator[Record]:
+    def _table(self, table: dict[str, Nested], path: str, depth: int) -> Iterator[Record]:
         for name, node in table.items():
             key = path + name
             self._charge(key, node, depth)
@@ -249,7 +249,7 @@ class _Flattener:
                 key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), node.line
             )
 
-    def _plain(self, node: Node, depth: int) -> object:
+    def _plain(self, node: Nested, depth: int) -> object:
         value = node.value
         self._charge(
             value if isinstance(value, str) else "".join(value) if isinstance(value, dict) else "", node, depth
@@ -258,7 +258,7 @@ class _Flattener:
             return {name: self._plain(child, depth + 1) for name, child in value.items()}
         return value if isinstance(value, str) else [self._plain(child, depth + 1) for child in value]
 
-    def _charge(self, text: str, node: Node, depth: int) -> None:
+    def _charge(self, text: str, node: Nested, depth: int) -> None:
         self._size_bytes += len(text.encode(errors="replace"))
         if depth > NESTING_MAX:
             raise Unreadable(_TOO_DEEP, node.line)

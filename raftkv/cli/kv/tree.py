@@ -27,7 +27,7 @@ SHORT_PAGE_KEYS = 64
 """The size of the page after one that had only one name, because --depth hides large subtrees."""
 
 
-class Node(NamedTuple):
+class Branch(NamedTuple):
     """One line. `label` is the part of the name after its parent's, and `branches` the drawing before it."""
 
     name: Name
@@ -40,7 +40,7 @@ async def tree(session: Session, call: Call) -> Result:
     """Return the names below PREFIX, depth first."""
     prefix = call.words[0] if call.words else b""
 
-    async def nodes() -> AsyncIterator[Node]:
+    async def nodes() -> AsyncIterator[Branch]:
         walk = _Walk(session.kv(call.options), prefix, call.options.get("delimiter"), call.options.get("depth"))
         is_empty = True
         async for node in walk.nodes():
@@ -64,7 +64,7 @@ class _Walk:
         self._page: list[bytes] = []
         self._is_last_page = False
 
-    async def nodes(self) -> AsyncIterator[Node]:
+    async def nodes(self) -> AsyncIterator[Branch]:
         """Yield the root, which is the prefix up to its last delimiter, and all nodes below it."""
         path: list[tuple[bytes, str]] = []  # the open subtrees, each with the drawing before its children
         start: bytes | None = b""
@@ -73,7 +73,7 @@ class _Walk:
             self._page = await self._keys(self._prefix, start, limit)
             self._is_last_page, at, names = len(self._page) < limit, 0, 0
             if self._page and not path:
-                yield Node(Name(self._root, True), self._root or b".", 0, "")
+                yield Branch(Name(self._root, True), self._root or b".", 0, "")
                 path.append((self._root, ""))
             while start is not None and at < len(self._page):
                 key = self._page[at]
@@ -86,7 +86,7 @@ class _Walk:
                     name = Name.of(key, parent, self._delimiters)
                     after = KeyRange(name.name).end if name.is_prefix else key + b"\0"
                     is_last = after is None or not await self._has_key(max(parent, self._prefix, key=len), after)
-                    yield Node(name, name.name[len(parent) :], len(path), drawing + ("└── " if is_last else "├── "))
+                    yield Branch(name, name.name[len(parent) :], len(path), drawing + ("└── " if is_last else "├── "))
                     names += 1
                     if name.is_prefix and len(path) != self._depth_max:
                         path.append((name.name, drawing + ("    " if is_last else "│   ")))
@@ -110,7 +110,7 @@ class _PrefixLine(str):
     """The line of a name with keys below it."""
 
 
-def _line(node: Node) -> list[str]:
+def _line(node: Branch) -> list[str]:
     return [(_PrefixLine if node.name.is_prefix else str)(node.branches + printable(node.label))]
 
 

@@ -115,7 +115,7 @@ async def _of_group(client: Asked, group: Group, polls: int) -> list[DaemonRelea
     if view.members is None:
         return [DaemonRelease(f"{group.name}/?", address) for address in group.addresses]
     return [
-        _release(f"{group.name}/{member.replica_name}", member.address, view.answer_of(member), view)
+        _release(f"{group.name}/{member.replica_id}", member.address, view.answer_of(member), view)
         for member in sorted(view.members.members)
     ]
 
@@ -124,7 +124,7 @@ def _release(replica_name: str, address: str, answer: StatusReply | None, view: 
     if answer is None:
         return DaemonRelease(replica_name, address, refuses=address in view.refusals, is_managed=view.is_managed)
     cluster_versions = tuple(map(str, answer["levels"]))
-    waits_for = answer.get("cluster_version_waits_for")
+    waits_for = answer.get("level_waits_for")
     hazard = answer["exposure"]["unsafe"] if "exposure" in answer else ""
     return DaemonRelease(
         replica_name, address, str(answer["version"]), int(answer["level"]), cluster_versions, waits_for, hazard=hazard

@@ -635,9 +635,9 @@ class SyncControllers:
     ) -> MemberChange:
         """Start to replace, add or remove the replica with ID `place`, and return once the request is committed.
 
-        The group's leader completes the change; `raftkv.client.admin.members` reports its progress. `role` is the role of the
-        group's daemons, and `gid` is ignored for controllers. `address` is the new daemon's address, by default that of
-        the replica it replaces. `seen` is the log index of the membership that the caller last saw, or -1.
+        The group's leader completes the change; `raftkv.client.admin.members` reports its progress. `role` is the role
+        of the group's daemons, and `gid` is ignored for controllers. `address` is the new daemon's address, by default
+        that of the replica it replaces. `seen` is the log index of the membership that the caller last saw, or -1.
 
         Repeating a change in progress is harmless. Raise BadRequest with the reason if the group refuses the change, or
         NoSuchGroup.

@@ -326,8 +326,9 @@ class Router:
     async def freshen_cluster_time(self, call: Call, stale_s: float | None = None) -> None:
         """Refresh the cached cluster time if it is old. This precedes a write's first attempt.
 
-        The write doesn't wait for that unless the cached value is older than `stale_s` (by default `CLUSTER_TIME_STALE_S`).
-        Even then it waits for `CLUSTER_TIME_WAIT_S` at most, and not at all if no controller answered recently.
+        The write doesn't wait for that unless the cached value is older than `stale_s` (by default
+        `CLUSTER_TIME_STALE_S`). Even then it waits for `CLUSTER_TIME_WAIT_S` at most, and not at all if no controller
+        answered recently.
         """
         now = self._caller.loop.time()
         is_stale = now - self._fetched_at >= (CLUSTER_TIME_STALE_S if stale_s is None else stale_s)

@@ -1,7 +1,7 @@
 """The ranges that a transaction has scanned: reads them, overlays its own writes, and validates them.
 
-`machines/shardkv/transactions/range_checks.py` explains the rules. A scan is fetched whole before it yields anything, so a range that
-is too large fails early, and writes during the iteration don't change it.
+`machines/shardkv/transactions/range_checks.py` explains the rules. A scan is fetched whole before it yields anything,
+so a range that is too large fails early, and writes during the iteration don't change it.
 """
 
 from __future__ import annotations

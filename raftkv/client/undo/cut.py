@@ -78,7 +78,7 @@ class _Part(NamedTuple):
     shards: int
 
 
-class Cut:
+class UndoCut:
     """The changes from Unix time `since_us` on. The period ends with `until_us`. Methods raise `sqlite3.Error`."""
 
     def __init__(self, database: sqlite3.Connection, since_us: int, until_us: int) -> None:

@@ -18,7 +18,7 @@ from raftkv.client.ranges.scan import Tally, key_range
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.undo.changes import Reader, Time, as_unix_us, check_floor, first_request, now_us, shards_of
-from raftkv.client.undo.cut import AFTER, Cut, History, blob
+from raftkv.client.undo.cut import AFTER, History, UndoCut, blob
 from raftkv.client.undo.rules import Journal, read_rules, select
 from raftkv.client.undo.steps import REMOVALS, ReadTime, Step
 from raftkv.client.values import Collection, Value, as_key, decode_values, expiring
@@ -128,7 +128,7 @@ class UndoPlan:
         check_floor(journal, prefix, self.since_us)
         self._shards = [shard for shard in shards if journal.states[shard].size_bytes]
         self._unrecorded = {shard: journal.states[shard].unrecorded for shard in shards}
-        cut = Cut(self._database, self.since_us, self.until_us)
+        cut = UndoCut(self._database, self.since_us, self.until_us)
         await self._fill(cut, pinned, journal)
         await cut.note_foreign_transactions(self._shards)
         await self._find_edits(cut, pinned)
@@ -148,7 +148,7 @@ class UndoPlan:
 
         await gather_ordered(map(plan, shards), SHARDS_AT_ONCE)
 
-    async def _fill(self, cut: Cut, pinned: RaftKV, journal: Journal) -> None:
+    async def _fill(self, cut: UndoCut, pinned: RaftKV, journal: Journal) -> None:
         """Read the period's changes, and all that their transactions changed earlier. Raise NotRetained if in doubt."""
         requests = [first_request(shard, journal.prefix, self.prefix, self.since_us) for shard in self._shards]
         readers = [Reader(pinned, request) for request in requests]
@@ -175,7 +175,7 @@ class UndoPlan:
                 "be retained, and undoing the rest could split it; choose a later start"
             )
 
-    async def _find_edits(self, cut: Cut, pinned: RaftKV) -> None:
+    async def _find_edits(self, cut: UndoCut, pinned: RaftKV) -> None:
         """Add the collections that may have been edited. This lists the keys of shards with unrecorded revisions."""
         lowest = {shard: revision for shard, revision in self._unrecorded.items() if revision}
         count = await pinned.shard_count()

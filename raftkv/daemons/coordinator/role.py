@@ -72,7 +72,7 @@ class CoordinatorRole:
             "config_num": self.config_num,
             "map_time_ms": self.machine.cluster_time_ms,
             "shards": [],
-            "cluster_version_waits_for": self._view.term.cluster_version_waits_for,
+            "level_waits_for": self._view.term.cluster_version_waits_for,
             "transactions": list(islice(rows, SHOWN_MAX)),
             "open": self.open_count,
             "logged_commits": sum(bool(record.digest) for record in logged.values()),

@@ -36,7 +36,7 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
     """Return what the reconciler needs to know of a daemon that has started."""
     replica, store, checks = daemon.replica, daemon.store, daemon.readiness()
     problem = next((problem for name, problem in checks if problem and name != CONFIGURATION), None)
-    is_established = replica is not None and replica.is_leader and replica.raft.node.changes.may_change()
+    is_established = replica is not None and replica.is_leader and replica.raft.state.changes.may_change()
     return ReplicaStatus(
         0 if replica is None else replica.raft.term,
         store.cluster_version.number,
@@ -52,7 +52,7 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
 def _leader_view(member: Member) -> LeaderView:
     replica, raft, role = member.replica, member.replica.raft, member.role
     index = raft.membership_index if raft.membership_index <= raft.commit_index else -1
-    unheard = tuple(raft.node.plans.unheard(replica.now_ms()))
+    unheard = tuple(raft.state.plans.unheard(replica.now_ms()))
     view = LeaderView(raft.committed_membership.encode(), index, unheard, plan_waits_for(replica))
     if member.reachability is not None:
         view = view._replace(unreachable=member.reachability.unreachable())

@@ -302,9 +302,9 @@ class MapFollower(ControllerPolls):
         """Make the raise of this group's level wait, by Unavailable, while a shard is on its way to another group.
 
         That group may be at an earlier level, and could no longer take the shard once this group has raised its own.
-        Nobody would serve the shard then, because it is frozen already. Once `next_cluster_version` is set, no other shard is
-        frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard anyway, and
-        only at a higher level can this group take the configuration that says so.
+        Nobody would serve the shard then, because it is frozen already. Once `next_cluster_version` is set, no other
+        shard is frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard
+        anyway, and only at a higher level can this group take the configuration that says so.
         """
         await self._log(AdvanceClusterTime(reply.cluster_time_ms))  # this waits for all earlier proposals
         for shard, state, gid, _ in self._machine.placement.held_shards():

@@ -33,7 +33,7 @@ class Pulse:
     def on_progress(self) -> None:
         now_ms = self._now_ms()
         if now_ms >= self._next_ms and 0 <= now_ms - self._raft.heartbeat_due_ms < BLOCKED_MS_MAX:
-            self._next_ms = now_ms + self._raft.node.config.heartbeat_ms
+            self._next_ms = now_ms + self._raft.state.config.heartbeat_ms
             for pulse in self._raft.pulses():
                 self._send(pulse)
 

@@ -79,7 +79,7 @@ class Reachability:
         replica, raft = self._replica, self._replica.raft
         if not replica.is_leader:
             return []
-        unheard = raft.node.plans.unheard(replica.now_ms())
+        unheard = raft.state.plans.unheard(replica.now_ms())
         return [member for member in raft.membership.members if member != raft.replica and member not in unheard]
 
     async def _examine(self, member: int) -> _Finding:

@@ -318,8 +318,8 @@ class Replica:
     ) -> None:
         """Propose raising the cluster version to `level`. `deliver` is called as by `submit`.
 
-        Raise Unavailable as `check_cluster_version` does, or NotLeader. Without `checks_members`, the caller must know that no
-        member can return with a release that lacks `level`.
+        Raise Unavailable as `check_cluster_version` does, or NotLeader. Without `checks_members`, the caller must know
+        that no member can return with a release that lacks `level`.
         """
         if checks_members:
             self.check_cluster_version(cluster_version)

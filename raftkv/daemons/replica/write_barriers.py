@@ -112,7 +112,7 @@ class WriteBarriers:
         write_barrier = replica.store.write_barrier
         if write_barrier.is_on and replica.raft.role == "leader" and self._timed != write_barrier.number:
             self._timed = write_barrier.number
-            pause_s = timeouts.pause_s(replica.raft.node.config.election_timeout_ms_min)
+            pause_s = timeouts.pause_s(replica.raft.state.config.election_timeout_ms_min)
             asyncio.get_running_loop().call_later(pause_s, self._time_out, write_barrier.number)
         self._writes.is_held = write_barrier.is_on or replica.applied_index < self._known_from
 

@@ -85,7 +85,7 @@ class WriteQueue:
         self._last_count = 0  # how many commands the latest entry has
         self._seen = 0  # how many commands were queued at the last call of `gathers`
         self.is_held = False
-        """Whether commands are held back for a write barrier (`halts.py`)."""
+        """Whether commands are held back for a write barrier (`write_barriers.py`)."""
         self.failed = 0
         """The number of commands that were not logged, or whose outcome is unknown here."""
         self.delay = QueueingDelay()

@@ -258,7 +258,9 @@ class DiskReserve:
     async def _watch(self) -> None:
         replica = self._replica
         while True:
-            unheard = replica.raft.node.plans.unheard(replica.now_ms()) if self._is_settled else []  # at first, all are
+            unheard = (
+                replica.raft.state.plans.unheard(replica.now_ms()) if self._is_settled else []
+            )  # at first, all are
             heard = [voter for voter in replica.raft.membership.voters if voter not in unheard]
             self._spaces = {voter: space for voter, space in self._spaces.items() if voter in heard}
             self._measure_own()

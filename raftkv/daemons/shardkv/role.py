@@ -137,7 +137,7 @@ class ShardKvRole:
             "map_time_ms": machine.cluster_time_ms,
             "shards": [(shard, state.name.lower()) for shard, state in machine.shards.states()],
             "load": [(number, shard.reads, shard.writes) for number, shard in machine.shards.serving.items()],
-            "cluster_version_waits_for": self._view.term.cluster_version_waits_for,
+            "level_waits_for": self._view.term.cluster_version_waits_for,
             "migrations": [] if leader is None else leader.moves.status(),
             "outgoing": [] if leader is None else leader.outgoing.status(),
             "prepared": len(in_doubt),

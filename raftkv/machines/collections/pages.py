@@ -61,7 +61,7 @@ class Budget:
 
 
 @final
-class Node:
+class TreeNode:
     """A leaf has `entries`. An inner node has `children`, their `counts` of entries, and the separators in `entries`.
 
     Separator i is greater than all entries under child i, and not greater than any under child i + 1.
@@ -108,16 +108,16 @@ class Node:
         return [self.entries, self.children, self.counts, self.size_bytes]
 
 
-def empty_node() -> Node:
-    return Node([], [], [], 0)
+def empty_node() -> TreeNode:
+    return TreeNode([], [], [], 0)
 
 
-def node_from_wire(wire: list[Any]) -> Node:
+def node_from_wire(wire: list[Any]) -> TreeNode:
     entries, children, counts, size_bytes = wire[:4]
-    return Node(entries, children, counts, size_bytes)
+    return TreeNode(entries, children, counts, size_bytes)
 
 
-def _decode(row: bytes) -> Node:
+def _decode(row: bytes) -> TreeNode:
     wire = _decoded.get(row)
     node = node_from_wire(msgpack.unpackb(row) if wire is None else wire)
     if node.children and len(row) <= DECODED_BYTES_MAX:
@@ -143,10 +143,10 @@ class Pages:
         self.changes = 0
         """A counter that advances whenever the collection changes."""
         self._fetch = fetch
-        self._nodes: dict[int, Node] = {}
+        self._nodes: dict[int, TreeNode] = {}
         self._freed: list[int] = []
 
-    def peek(self, parent: Node, at: int) -> Node:
+    def peek(self, parent: TreeNode, at: int) -> TreeNode:
         """Return a child without paying for it."""
         number = parent.children[at]
         node = self._nodes.get(number)
@@ -156,24 +156,24 @@ class Pages:
             note_work(node.size_bytes)
         return node
 
-    def price(self, node: Node) -> int:
+    def price(self, node: TreeNode) -> int:
         """Return what `child` would spend for a page."""
         is_paid = node.paid_by is self.budget or node.paid_before is self.budget
         return 0 if is_paid else max(node.size_bytes, PAGE_WORK_BYTES)
 
-    def child(self, parent: Node, at: int) -> Node:
+    def child(self, parent: TreeNode, at: int) -> TreeNode:
         node = self.peek(parent, at)
         if node.paid_by is not self.budget:
             self.budget.spend(self.price(node))
             node.paid_before, node.paid_by = node.paid_by, self.budget
         return node
 
-    def add(self, node: Node) -> None:
+    def add(self, node: TreeNode) -> None:
         self.last_number += 1
         node.number, node.is_dirty, node.paid_by = self.last_number, True, self.budget
         self._nodes[node.number] = node
 
-    def free(self, node: Node) -> None:
+    def free(self, node: TreeNode) -> None:
         del self._nodes[node.number]
         self._freed.append(node.number)
 

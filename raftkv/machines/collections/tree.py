@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final, final
 
-from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, Node, Pages, empty_node
+from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, Pages, TreeNode, empty_node
 from raftkv.protocol.runtime.long_work import note_work
 
 # These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
@@ -28,12 +28,12 @@ class Tree:
 
     __slots__ = ("_at", "_indexes", "_is_ordered", "_leaf", "_pages", "_path", "count", "root")
 
-    def __init__(self, pages: Pages, root: Node, is_ordered: bool) -> None:
+    def __init__(self, pages: Pages, root: TreeNode, is_ordered: bool) -> None:
         self.root = root
         self.count = root.count
         self._pages = pages
         self._is_ordered = is_ordered
-        self._path: list[Node] = []
+        self._path: list[TreeNode] = []
         """The inner nodes above `_leaf`. `_indexes` has the position of the next node in each."""
         self._indexes: list[int] = []
         self._leaf = root
@@ -75,13 +75,13 @@ class Tree:
             node = self._descend(node, at)
         self._leaf, self._at = node, rank
 
-    def _restart(self) -> Node:
+    def _restart(self) -> TreeNode:
         note_work()
         if self._path:
             self._path, self._indexes = [], []
         return self.root
 
-    def _descend(self, node: Node, at: int) -> Node:
+    def _descend(self, node: TreeNode, at: int) -> TreeNode:
         if len(self._path) > HEIGHT_MAX:
             raise ValueError("the pages form a cycle")
         self._path.append(node)
@@ -205,7 +205,7 @@ class Tree:
                 parent.will_change()
             else:
                 self._pages.add(node)
-                parent = self.root = Node([], [node.number], [self.count], CHILD_BYTES)
+                parent = self.root = TreeNode([], [node.number], [self.count], CHILD_BYTES)
                 at = 0
             if len(node.children) < 4 if node.children else len(node.entries) < 2:
                 return
@@ -222,7 +222,7 @@ class Tree:
             parent.size_bytes += CHILD_BYTES
             node = parent
 
-    def _halve_leaf(self, node: Node, inserted_at: int) -> tuple[Node, bytes]:
+    def _halve_leaf(self, node: TreeNode, inserted_at: int) -> tuple[TreeNode, bytes]:
         """An entry at either end gets a page of its own, so that queues and streams leave full pages behind."""
         entries = node.entries
         at, left_bytes = 1, len(entries[0]) + ENTRY_BYTES
@@ -232,11 +232,11 @@ class Tree:
             left_bytes += len(entries[at]) + ENTRY_BYTES
             at += 1
         node.entries = entries[:at]
-        return Node(entries[at:], [], [], 0), _separator(entries[at - 1], entries[at]) if self._is_ordered else b""
+        return TreeNode(entries[at:], [], [], 0), _separator(entries[at - 1], entries[at]) if self._is_ordered else b""
 
-    def _halve_inner(self, node: Node) -> tuple[Node, bytes]:
+    def _halve_inner(self, node: TreeNode) -> tuple[TreeNode, bytes]:
         at = len(node.children) // 2
-        right = Node(node.entries[at:], node.children[at:], node.counts[at:], 0)
+        right = TreeNode(node.entries[at:], node.children[at:], node.counts[at:], 0)
         separator = node.entries[at - 1] if self._is_ordered else b""
         node.entries, node.children, node.counts = node.entries[: at - 1], node.children[:at], node.counts[:at]
         return right, separator
@@ -258,7 +258,7 @@ class Tree:
             self._pages.free(child)
             self.root = child
 
-    def _merge(self, parent: Node, at: int, node: Node) -> bool:
+    def _merge(self, parent: TreeNode, at: int, node: TreeNode) -> bool:
         other = at - 1 if at else 1
         if other == len(parent.children) or (not node.children and parent.counts[other] > 2 * parent.counts[at]):
             return False  # the counts spare a pop from reading the full page behind the head of its queue
@@ -276,7 +276,7 @@ class Tree:
         self._drop(parent, max(at, other), right)
         return True
 
-    def _drop(self, parent: Node, at: int, node: Node) -> None:
+    def _drop(self, parent: TreeNode, at: int, node: TreeNode) -> None:
         self._pages.free(node)
         del parent.children[at], parent.counts[at]
         if parent.entries:

@@ -234,7 +234,7 @@ class Shards:
         if cluster_version >= COLLECTIONS_VERSION:
             self.absent_mark = ABSENT_MARK
         for shard in self.here.values():
-            shard.locks.raise_level(cluster_version)
+            shard.locks.raise_cluster_version(cluster_version)
 
     @property
     def config_num(self) -> int:

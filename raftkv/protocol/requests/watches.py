@@ -1,6 +1,7 @@
 """WATCH requests to a shard group. `protocol/replies/watches.py` has their flags and the constants of their replies.
 
-A *position* is a point in a group's history of changes, and is the same at all replicas (`machines/shardkv/changes/history.py`).
+A *position* is a point in a group's history of changes, and is the same at all replicas
+(`machines/shardkv/changes/history.py`).
 """
 
 from __future__ import annotations

@@ -58,7 +58,6 @@ __all__ = [
     "disks",
     "failpoints",
     "fault",
-    "halts",
     "machine",
     "members",
     "moves",
@@ -66,6 +65,7 @@ __all__ = [
     "processes",
     "releases",
     "revocations",
+    "write_barriers",
 ]
 
 globals().update(FAULTS)  # so that `from raftkv.sim.nemesis import kill` works, too

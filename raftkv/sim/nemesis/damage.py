@@ -203,7 +203,7 @@ def garbled_vote(nemesis: Nemesis, victim: DaemonProcess, leader: DaemonProcess)
     rng, network = nemesis.rng, nemesis.cluster.world.network
     hosts = nemesis.cluster.group_of(victim).hosts
     assert victim.replica is not None
-    node = victim.replica.raft.node
+    node = victim.replica.raft.state
     term = node.term
     reconnect = cut_between(network, [leader.host], hosts)
     yield from _until(nemesis, lambda: node.term > term)

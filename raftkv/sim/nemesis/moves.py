@@ -184,7 +184,7 @@ def _about_to_install(process: DaemonProcess) -> bool:
     replica = process.replica if process.running else None
     if replica is None or replica.raft.last_index <= replica.applied_index:
         return False
-    entry = replica.raft.node.log.entry_at(replica.raft.last_index)
+    entry = replica.raft.state.log.entry_at(replica.raft.last_index)
     return entry.kind == EntryKind.COMMANDS and ImportInstall in map(type, GROUP_COMMANDS.decode_entry(entry.data))
 
 

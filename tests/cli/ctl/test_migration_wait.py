@@ -87,7 +87,7 @@ def test_join_and_move_wait_unless_no_wait_is_given() -> None:
     assert run(shell, "move 2 2")[0] is ExitCode.DONE
 
 
-BEHIND = {**leader(2, [2, 3]), "level": FLOOR.number, "cluster_version_waits_for": "2/1 at g2:2 is silent"}
+BEHIND = {**leader(2, [2, 3]), "level": FLOOR.number, "level_waits_for": "2/1 at g2:2 is silent"}
 
 
 def joining(*replies: dict[str, Any]) -> tuple[Shell, Moving]:

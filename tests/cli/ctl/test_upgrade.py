@@ -81,7 +81,7 @@ def test_upgrade_times_out_if_a_group_stays_behind() -> None:
     class Slow(FakeControllers):
         async def raise_level(self, number: int) -> None:
             for address, answer in self.statuses.items():
-                waits: Mapping[str, Any] = {"cluster_version_waits_for": "1/2 at g1:3 is silent: start it again"}
+                waits: Mapping[str, Any] = {"level_waits_for": "1/2 at g1:3 is silent: start it again"}
                 self.statuses[address] = {**answer, **(waits if address[:2] == "g1" else {"level": number})}
 
     fake = Slow(cluster().shard_map, cluster().statuses)
@@ -161,7 +161,7 @@ def test_status_reports_an_available_upgrade() -> None:
     assert notices(cluster(OLD)) == notices(cluster({**NEW, "level": 6})) == []
 
 
-@pytest.mark.parametrize("changes", [{}, {"g0_2": {**NEW, "level": 4}}], ids=["0.6.0", "mixed"])
+@pytest.mark.parametrize("changes", [{}, {"g0_2": {**NEW, "cluster_version": 4}}], ids=["0.6.0", "mixed"])
 def test_a_cluster_below_the_floor_is_told_to_upgrade_and_is_raised_to_the_floor(changes: dict[str, Any]) -> None:
     fake = cluster({**OLD, "level": 4}, **changes)
     shown = run(shell_on(fake), "Status")[1]

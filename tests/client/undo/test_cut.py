@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftkv.client.undo import cut as cutting
-from raftkv.client.undo.cut import AFTER, BEFORE, DURING, Cut
+from raftkv.client.undo.cut import AFTER, BEFORE, DURING, UndoCut
 from raftkv.protocol.replies.journals import JournalRecord
 
 SINCE_US, UNTIL_US, SHARDS = 100, 140, 3
@@ -66,7 +66,7 @@ def test_cut_is_the_closure_of_its_rules(seed, monkeypatch):
     journals = random_journals(random.Random(seed))
 
     async def histories(database):
-        cut = Cut(database, SINCE_US, UNTIL_US)
+        cut = UndoCut(database, SINCE_US, UNTIL_US)
         for shard, records in enumerate(journals):
             recent, era = [each for each in records if each.applied_us >= SINCE_US], AFTER
             for at in range(0, len(recent), 5):
@@ -119,7 +119,7 @@ def work_of(records):
         steps[-1] += 1
 
     async def plan(database):
-        cut = Cut(database, SINCE_US, UNTIL_US)
+        cut = UndoCut(database, SINCE_US, UNTIL_US)
         cut.add(0, records[::-1], AFTER)
         database.set_progress_handler(count, 100)
         await cut.close_over_transactions()

@@ -73,7 +73,7 @@ def test_doubtful_follower_asks_its_leader_for_the_end_of_the_log() -> None:
         rig = Rig(voters=3)
         await rig.start()
         rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 1))
-        await rig.until(lambda: rig.sent and rig.replica.raft.node.after() == 0)
+        await rig.until(lambda: rig.sent and rig.replica.raft.state.after() == 0)
         rig.replica.stop()
         rig.store.close()
         await rig.start(is_doubtful=True)

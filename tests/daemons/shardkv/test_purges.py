@@ -68,7 +68,7 @@ def test_the_leader_logs_ticks_while_a_key_has_an_expiry(monkeypatch: Any) -> No
         await rig.until(lambda: rig.answers)
         last = rig.replica.raft.last_index
         await rig.until(lambda: rig.replica.raft.last_index >= last + 3)
-        assert rig.replica.raft.node.log.entry_at(last + 2).kind == EntryKind.TICK
+        assert rig.replica.raft.state.log.entry_at(last + 2).kind == EntryKind.TICK
         watched.close()
         last = rig.replica.raft.last_index
         await asyncio.sleep(0.06)

@@ -96,7 +96,9 @@ def test_lost_coordinators_are_succeeded_and_cannot_register_again():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("level", "published"), [(DELETED_GROUPS_VERSION - 1, [2, 3]), (DELETED_GROUPS_VERSION, [])])
+@pytest.mark.parametrize(
+    ("cluster_version", "published"), [(DELETED_GROUPS_VERSION - 1, [2, 3]), (DELETED_GROUPS_VERSION, [])]
+)
 def test_the_addresses_of_deleted_groups_are_no_longer_published(cluster_version, published):
     model = Model(3, 3).settle()
     controllers = model.controllers

@@ -118,7 +118,7 @@ async def wait_for_cluster_version(
         if members.keys() >= set(addresses) and loop.time() < deadline_s:
             await asyncio.sleep(POLL_S)
             continue
-        reasons = (members[address].get("cluster_version_waits_for") for address in behind)
+        reasons = (members[address].get("level_waits_for") for address in behind)
         reason = next(filter(None, reasons), f"{behind[0]} is behind")
         return f"a group has not reached the cluster version yet and will catch up automatically: {reason}"
 

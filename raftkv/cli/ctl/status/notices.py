@@ -118,11 +118,7 @@ def cluster_versions_of(answers: Answers, daemons: int, problems: list[str], war
                 f"{answer['address']} runs release {answer['version']}, and the cluster is at level {current}: "
                 f"restart it with release {cluster_versions[current]} or a later one"
             )
-    lines = [
-        f"the level waits: {answer['cluster_version_waits_for']}"
-        for answer in replies
-        if answer.get("cluster_version_waits_for")
-    ]
+    lines = [f"the level waits: {answer['level_waits_for']}" for answer in replies if answer.get("level_waits_for")]
     if current < FLOOR.number:
         if any(answer["levels"][-1] == FLOOR.release for answer in controllers):  # later releases raise it themselves
             warnings.append(

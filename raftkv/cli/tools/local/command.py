@@ -204,7 +204,7 @@ def logs(replicas: tuple[str, ...], tail: int | None, follow: bool, data_dir: Pa
         os._exit(ExitCode.INTERRUPTED)  # without a last flush, which would wait for a pager
 
 
-_place = click.argument("place", metavar="GROUP/ID")
+_replica_name = click.argument("replica_name", metavar="GROUP/ID")
 _change_timeout = option(
     "--timeout",
     "timeout_s",
@@ -216,7 +216,7 @@ _change_timeout = option(
 
 
 @local.command()
-@_place
+@_replica_name
 @_data_dir
 @_change_timeout
 def add(replica_name: str, data_dir: Path | None, timeout_s: float) -> None:
@@ -232,7 +232,7 @@ def add(replica_name: str, data_dir: Path | None, timeout_s: float) -> None:
 
 
 @local.command()
-@_place
+@_replica_name
 @_data_dir
 @_change_timeout
 def remove(replica_name: str, data_dir: Path | None, timeout_s: float) -> None:

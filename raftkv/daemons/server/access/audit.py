@@ -1,8 +1,8 @@
 """The audit log: one JSON object for each refusal, failed login, administrative change and prefix deletion.
 
-Records go to the logger "raftkv.audit"; `daemons/process/logs.py` adds the time and writes them to `--audit-log`. A record must
-never contain a value or a secret. It has a user's name only if that user exists, because a secret is easily typed in
-place of a name.
+Records go to the logger "raftkv.audit"; `daemons/process/logs.py` adds the time and writes them to `--audit-log`. A
+record must never contain a value or a secret. It has a user's name only if that user exists, because a secret is easily
+typed in place of a name.
 
 Anyone can cause refusals, so they are rate-limited, and what is left out is counted. Changes are never left out.
 """

@@ -5,9 +5,10 @@
    serves the shard.
 3. It tells the source to *release* (delete) its copy.
 
-The two groups' logs determine every step (machines/shardkv/migration/imports.py, machines/shardkv/migration/exports.py). The leader reads the
-progress from its state machine before each step, so a new leader simply resumes. After an error it waits and retries
-the step. No error or timeout from another group stops this daemon, or migrations from other groups.
+The two groups' logs determine every step (machines/shardkv/migration/imports.py,
+machines/shardkv/migration/exports.py). The leader reads the progress from its state machine before each step, so a new
+leader simply resumes. After an error it waits and retries the step. No error or timeout from another group stops this
+daemon, or migrations from other groups.
 
 This group must never serve a shard before it has the final changes, read after the source froze the shard. After a
 handoff request it must never abandon the migration, unless the source replies that it won't freeze the shard for that

@@ -162,7 +162,7 @@ def test_the_controllers_refuse_an_upgrade_that_would_stop_a_daemon_of_any_role(
             assert "can't serve at cluster version 6" in exit_after_restart(rig, process, insecure=False)
 
 
-@pytest.mark.parametrize(("level", "may_run"), [(5, True), (6, False)])
+@pytest.mark.parametrize(("cluster_version", "may_run"), [(5, True), (6, False)])
 def test_an_exposed_daemon_with_a_new_disk_runs_only_below_version_6(cluster_version, may_run):
     with SecureRig("off", controllers=3, cluster_version=cluster_version) as rig:
         for group in rig.cluster.groups:

@@ -13,7 +13,7 @@ from tests.acceptance.kv_rig import Rig
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", range(PRESENT.highest))
+@pytest.mark.parametrize("cluster_version", range(PRESENT.highest))
 def test_a_group_at_a_lower_cluster_version_gets_no_shard(cluster_version: int) -> None:
     """Its replicas may be downgraded to the earlier release, which can't read the shard's rows."""
     with Rig(3, 1) as rig:

@@ -130,7 +130,9 @@ def test_migrations_and_restores_record_only_markers() -> None:
     ]
 
 
-@pytest.mark.parametrize(("level", "version"), [(FENCES_VERSION - 1, 1), (FENCES_VERSION, revision_after(5000) + 1)])
+@pytest.mark.parametrize(
+    ("cluster_version", "version"), [(FENCES_VERSION - 1, 1), (FENCES_VERSION, revision_after(5000) + 1)]
+)
 def test_the_first_version_of_a_recreated_shard_depends_on_the_cluster_version(
     cluster_version: int, version: int
 ) -> None:

@@ -196,7 +196,7 @@ def test_unconfirmed_rule_cannot_be_read_and_its_changes_end_up_below_the_floor(
     assert raised.value.floor_us == UNIX_US + 2_000
 
 
-@pytest.mark.parametrize(("level", "last"), [(5, (NOT_KEPT, 0)), (6, (WAS_STRING, 100))])
+@pytest.mark.parametrize(("cluster_version", "last"), [(5, (NOT_KEPT, 0)), (6, (WAS_STRING, 100))])
 def test_only_version_5_drops_old_values_beyond_the_budget(monkeypatch, cluster_version, last):
     monkeypatch.setattr(journals, "JOURNAL_ENTRY_BYTES_MAX", 250)
     group, keys = Retaining(), [b"a%d" % number for number in range(5)]

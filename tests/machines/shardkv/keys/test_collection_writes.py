@@ -105,7 +105,7 @@ def test_a_full_entry_defers_further_work_on_collections() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("level", "code"), [(2, CONFLICT), (3, 0)])
+@pytest.mark.parametrize(("cluster_version", "code"), [(2, CONFLICT), (3, 0)])
 def test_a_transaction_may_write_as_many_collections_as_keys(cluster_version: int, code: int) -> None:
     kv = Kv(cluster_version=cluster_version)
     writes = [write_of(b"{%b}%d" % (KEY, number), [[op.SET_ADD, b"m"]], [1]) for number in range(TXN_KEYS_MAX)]
@@ -187,7 +187,7 @@ def test_a_key_that_has_expired_before_the_vote_is_absent_at_the_commit() -> Non
 # ---- cluster versions
 
 
-@pytest.mark.parametrize("level", [0, 1])
+@pytest.mark.parametrize("cluster_version", [0, 1])
 def test_earlier_cluster_versions_refuse_collections_and_write_none_of_their_rows(cluster_version: int) -> None:
     kv = Kv(cluster_version)
     parts = [[SHARD, [], [write_of(KEY, [[op.SET_ADD, b"m"]], [1])]]]

@@ -252,7 +252,7 @@ def test_the_latest_changes_are_found_without_a_scan(monkeypatch: pytest.MonkeyP
     assert suffixes == [b"c" + client.client_id, b"k" + KEYS[-1]]
 
 
-@pytest.mark.parametrize(("level", "is_kept"), [(2, False), (3, True)])
+@pytest.mark.parametrize(("cluster_version", "is_kept"), [(2, False), (3, True)])
 def test_the_change_list_limit_depends_on_the_cluster_version(
     monkeypatch: pytest.MonkeyPatch, cluster_version: int, is_kept: bool
 ) -> None:
