@@ -107,7 +107,8 @@ def check_floor(standing: ConfigReply) -> None:
     """Raise BackupError if the cluster version is below the floor, where a backup or restore could be incomplete."""
     if standing.cluster_version.number < FLOOR.number:
         raise BackupError(
-            f"the cluster has version {standing.cluster_version.number}, and this client requires version {FLOOR.number}: run "
+            f"the cluster has version {standing.cluster_version.number}, and this client requires version "
+            f"{FLOOR.number}: run "
             f"`raftkv-ctl upgrade` first, or use raftkv-ctl of release {FLOOR.release}; nothing was changed"
         )
 

@@ -127,7 +127,8 @@ class FirstStart:
             group = replica_name.rpartition("/")[0]
             self._peers.bootstrap.wait_for_admission(
                 f"the group was founded with other data directories, and all of --peers have empty ones: mount the "
-                f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {replica_name} {options.address}` "
+                f"right ones. If replicas with its data live elsewhere, `raftkv-ctl replace {replica_name} "
+                f"{options.address}` "
                 f"lets this one in; if all are lost, `raftkv-ctl leave {group} --lost` gives up what was in them"
             )
             await asyncio.sleep(BOOTSTRAP_RETRY_S)

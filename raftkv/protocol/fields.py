@@ -46,7 +46,7 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
 
 
 class Operation(Record):
-    """Something that a client or a daemon asks a daemon to do, with the permission that `daemons/server/access/` requires."""
+    """What a client or a daemon asks a daemon to do, with the permission that `daemons/server/access/` requires."""
 
     label: ClassVar[str] = ""
     """The name in errors and audit records, if it isn't derived from the class name. Released names never change."""

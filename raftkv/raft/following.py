@@ -108,7 +108,8 @@ class Following:
             mine = log.term_at(index)
             if mine is not None and mine != term:
                 raise SafetyViolation(
-                    f"replica {state.replica}: committed entry {index} has term {mine}, but the leader's has term {term}"
+                    f"replica {state.replica}: committed entry {index} has term {mine}, but the leader's has "
+                    f"term {term}"
                 )
         return entries[len(known) :]
 

@@ -94,7 +94,10 @@ class Plans:
     def _busy_reason(self, plan: Plan) -> str:
         replica_id = self.state.membership.replica_id_of(plan.joins)
         what = "added" if plan.leaves == NOBODY else "replaced"
-        return f"replica {replica_id} is being {what}; wait for that to finish, or cancel it by removing replica {replica_id}"
+        return (
+            f"replica {replica_id} is being {what}; wait for that to finish, or cancel it by removing replica "
+            f"{replica_id}"
+        )
 
     # ---- the steps
 

@@ -106,7 +106,8 @@ class ClusterVersionTooHigh(StorageError):
         self.path = path
         self.cluster_version = cluster_version
         super().__init__(
-            f"data directory {path} is at cluster version {cluster_version.number}, which this release, {release}, doesn't "
+            f"data directory {path} is at cluster version {cluster_version.number}, which this release, "
+            f"{release}, doesn't "
             f"support: run release {cluster_version.release} or a later one"
         )
 

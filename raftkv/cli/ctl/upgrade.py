@@ -50,7 +50,8 @@ def consequences(found: Releases) -> str:
     highest = _target(found)
     if found.ordered < highest.number:
         return (
-            f"from level {found.cluster_version} to {highest.number}: releases before {highest.release} can't open the data "
+            f"from level {found.cluster_version} to {highest.number}: releases before {highest.release} can't "
+            "open the data "
             "afterwards, and there is no way back"
         )
     if behind := found.behind(highest):
@@ -82,7 +83,8 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
     note(f"{session.settings.program}: {without_jargon(expected.consequences)}")
     if expected.found.behind(cluster_version):
         session.interrupt_advice = (
-            f"the controllers have reached cluster version {cluster_version.number} or may soon, after which rollback is "
+            f"the controllers have reached cluster version {cluster_version.number} or may soon, after which "
+            "rollback is "
             f"impossible; {CONTINUES}"
         )
         try:

@@ -1,4 +1,7 @@
-"""Logs a session in, and audits and words its refusals as Redis 7.0 does. `daemons/server/access/logins.py` decides both."""
+"""Logs a session in, and audits and words its refusals as Redis 7.0 does.
+
+`daemons/server/access/logins.py` decides both.
+"""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ class SharedDisk(SimDisk):
 
 
 class ChildProcess(DaemonProcess):
-    """One launch of a daemon. It implements `daemons.node.children.Process`."""
+    """One launch of a daemon. It implements `node.children.Process`."""
 
     def __init__(self, machine: Machine, options: DaemonOptions) -> None:
         cluster = machine.cluster

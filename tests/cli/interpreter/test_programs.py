@@ -160,7 +160,10 @@ def test_a_one_shot_command_imports_nothing_heavy() -> None:
 @pytest.mark.parametrize("command", ["put a b --ttl 5", "ls", "scan", "count", "ttl a", "delete a b"])
 def test_everyday_command_imports_no_other_commands_modules(command: str) -> None:
     arguments = ["--controllers", NOBODY, "--timeout", "0.2", *command.split()]
-    code = f"import sys; from raftkv.cli.interpreter.programs import main; main('raftkv-kv', {arguments}); print(*sys.modules)"
+    code = (
+        f"import sys; from raftkv.cli.interpreter.programs import main; main('raftkv-kv', {arguments}); "
+        "print(*sys.modules)"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=True)
     others = ("raftkv.cli.files", "raftkv.cli.kv.copying", "raftkv.raft.messages", "raftkv.machines.rows")
     assert [name for name in done.stdout.split() if name.startswith(others)] == []

@@ -129,7 +129,8 @@ def cluster_versions_of(answers: Answers, daemons: int, problems: list[str], war
     elif current < len(cluster_versions) - 1:
         upgraded = sum(len(each) == len(cluster_versions) for each in supported)
         lines.append(
-            f"level {len(cluster_versions) - 1} is waiting: {upgraded} of {daemons} daemons run release {cluster_versions[-1]} or a later "
+            f"level {len(cluster_versions) - 1} is waiting: {upgraded} of {daemons} daemons run release "
+            f"{cluster_versions[-1]} or a later "
             "one; `raftkv-ctl Upgrade` goes there when all do"
         )
     return lines

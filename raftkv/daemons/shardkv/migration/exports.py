@@ -102,7 +102,8 @@ class ExportRequests:
             cluster_version = max(cluster_version, self._view.term.next_cluster_version)
         if client.cluster_version < cluster_version:
             raise Unavailable(
-                f"group {request.to_gid} is at level {client.cluster_version}: the shard waits until it is at {cluster_version}"
+                f"group {request.to_gid} is at level {client.cluster_version}: the shard waits until it is at "
+                f"{cluster_version}"
             )
 
     def _room(self) -> list[int]:

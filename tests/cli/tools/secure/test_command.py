@@ -250,5 +250,8 @@ def test_two_runs_exclude_each_other() -> None:
 
 @pytest.mark.long
 def test_cryptography_is_imported_only_to_create_certificates() -> None:
-    code = "import sys, raftkv.cli.tools.local.command, raftkv.cli.tools.secure.command; print('cryptography' in sys.modules)"
+    code = (
+        "import sys, raftkv.cli.tools.local.command, raftkv.cli.tools.secure.command; print('cryptography' in "
+        "sys.modules)"
+    )
     assert subprocess.check_output([sys.executable, "-c", code]) == b"False\n"

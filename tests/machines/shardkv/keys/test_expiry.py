@@ -1,4 +1,4 @@
-"""Key expiry, for which only the entries' timestamps count as time. `Replica.timestamp_ms` is that of the next entry."""
+"""Key expiry, for which only the entries' timestamps count as time. `Replica.timestamp_ms` is the next entry's."""
 
 from __future__ import annotations
 
