@@ -78,11 +78,14 @@ def exit_code_of(error: BaseException) -> int:
     return ExitCode.REFUSED
 
 
-def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command: str = "") -> str:
+def describe(
+    error: BaseException, *, controllers: tuple[str, ...] = (), command: str = "", is_batch: bool = False
+) -> str:
     """Return one line on `error`: what happened, where, and what to do next.
 
     The `controllers` are named if no server was available and the error names no address. If the caller puts the name
-    of the command before the line, it says so by `command`, and the line doesn't repeat it.
+    of the command before the line, it says so by `command`, and the line doesn't repeat it. With `is_batch`, the
+    failed request was one of several, so the line doesn't say that nothing was written.
     """
     text = one_line(str(error) or type(error).__name__)
     if isinstance(error, UsageError | LocalFailure):
@@ -92,7 +95,9 @@ def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command
     if not isinstance(error, errors.RaftKVError):
         return f"{type(error).__name__}: {text}"
     if isinstance(error, errors.WrongType):
-        return f"{text.rpartition('; ')[0]}; `Show KEY` prints a key of any type, and a Redis client can change it"
+        return f"{one_line(error.problem)}; `Show KEY` prints a key of any type, and a Redis client can change it"
+    if is_batch and error.unwritten is not None:
+        text = one_line(error.unwritten.text(with_outcome=False))
     details = error.details
     if isinstance(error, errors.Unavailable) and _is_told(details, command):
         text = one_line(details.problem)

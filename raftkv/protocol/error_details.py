@@ -1,7 +1,7 @@
 """Client-side context for a failed request, in addition to the error message.
 
-Errors raised by the client carry it as `details`, and the CLI uses it to choose its advice. It is never sent over the
-wire, so errors stay compatible between releases.
+The CLI rewords an error, and chooses its advice, from these records instead of parsing the message. They are never sent
+over the wire, so errors stay compatible between releases.
 """
 
 from __future__ import annotations
@@ -16,6 +16,30 @@ class Tried(NamedTuple):
     ending: str
     is_refused: bool = False
     """Whether the connection was refused: then no process listens there."""
+
+
+class Unwritten(NamedTuple):
+    """The parts of a message of the form "PROBLEM; nothing was written; ADVICE"."""
+
+    problem: str
+    advice: str = ""
+
+    def text(self, *, with_outcome: bool = True) -> str:
+        """Return the message. Omit the outcome if the request was only one batch of a larger write."""
+        outcome = "; nothing was written" if with_outcome else ""
+        return f"{self.problem}{outcome}{self.advice and f'; {self.advice}'}"
+
+
+class Remedy(NamedTuple):
+    """The parts of a message of the form "PROBLEM; `COMMAND` EFFECT". The CLI fills in the command's arguments."""
+
+    problem: str
+    command: Literal["raftkv-ctl retain PREFIX TIME", "raftkv-kv changes --key"]
+    effect: str
+
+    def text(self, command_line: str = "") -> str:
+        """Return the message, with `command_line` in place of the command if it is given."""
+        return f"{self.problem}; `{command_line or self.command}` {self.effect}"
 
 
 class Details(NamedTuple):

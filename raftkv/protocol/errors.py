@@ -78,7 +78,7 @@ import copyreg
 from types import NoneType
 from typing import Any, ClassVar, Literal
 
-from raftkv.protocol.error_details import Details
+from raftkv.protocol.error_details import Details, Remedy, Unwritten
 
 Retry = Literal["same", "redirect", "refresh", "never"]
 Shape = tuple[tuple[type, ...], ...]
@@ -134,7 +134,14 @@ class RaftKVError(Exception):
         code, fields = self.to_wire()
         return [code, *fields]
 
+    @property
+    def unwritten(self) -> Unwritten | None:
+        """The parts of the message, if it says that nothing was written."""
+        return None
+
     def __str__(self) -> str:
+        if (unwritten := self.unwritten) is not None:
+            return unwritten.text()
         return " ".join(str(field) for field in self.args) or type(self).__name__
 
 
@@ -205,11 +212,12 @@ class Conflict(RaftKVError):
         super().__init__(list(keys))
         self.keys = list(keys)
 
-    def __str__(self) -> str:
+    @property
+    def unwritten(self) -> Unwritten | None:
         shown = ", ".join(show(key) if isinstance(key, bytes) else repr(key) for key in self.keys[:3])
         more = f" and {len(self.keys) - 3} more" if len(self.keys) > 3 else ""
         subject = f"keys {shown}{more} were" if len(self.keys) > 1 else f"key {shown} was" if shown else "a key was"
-        return f"conflict: {subject} changed or locked by another client; nothing was written; retry the transaction"
+        return Unwritten(f"conflict: {subject} changed or locked by another client", "retry the transaction")
 
 
 class UndoConflict(Conflict):
@@ -218,9 +226,15 @@ class UndoConflict(Conflict):
     code = None
     written = 0
 
+    @property
+    def unwritten(self) -> Unwritten | None:
+        return None if self.written else Unwritten(self._problem())
+
+    def _problem(self) -> str:
+        return f"conflict: key {show(self.keys[0])} changed after the undo was planned"
+
     def __str__(self) -> str:
-        written = f"{self.written:,} other keys were undone" if self.written else "nothing was written"
-        return f"conflict: key {show(self.keys[0])} changed after the undo was planned; {written}"
+        return f"{self._problem()}; {self.written:,} other keys were undone" if self.written else super().__str__()
 
 
 class Aborted(RaftKVError):
@@ -233,8 +247,9 @@ class Aborted(RaftKVError):
         super().__init__(reason)
         self.reason = reason
 
-    def __str__(self) -> str:
-        return f"the transaction was aborted: {self.reason}; nothing was written; retry the transaction"
+    @property
+    def unwritten(self) -> Unwritten:
+        return Unwritten(f"the transaction was aborted: {self.reason}", "retry the transaction")
 
 
 class TooOld(Aborted):
@@ -311,6 +326,7 @@ class Unavailable(RaftKVError):
 
     code: ClassVar[int | None] = 10
     retry: ClassVar[Retry] = "redirect"
+    unwritten: Unwritten | None = None
 
     def __init__(self, reason: str, *, details: Details | None = None) -> None:
         super().__init__(reason)
@@ -506,12 +522,12 @@ class CasMismatch(RaftKVError):
         self.current = current
         self.version = version
 
-    def __str__(self) -> str:
+    @property
+    def unwritten(self) -> Unwritten:
         if self.version == 0:
-            return "compare failed: the key does not exist; nothing was written"
+            return Unwritten("compare failed: the key does not exist")
         value = "different" if self.current is None else show(self.current)
-        held = f"{value} (version {self.version})"
-        return f"compare failed: the value is {held}; nothing was written"
+        return Unwritten(f"compare failed: the value is {value} (version {self.version})")
 
 
 class VersionMismatch(RaftKVError):
@@ -526,16 +542,18 @@ class VersionMismatch(RaftKVError):
         self.version = version
         self.key = key
 
-    def __str__(self) -> str:
+    @property
+    def unwritten(self) -> Unwritten | None:
         key = "the key" if self.key is None else f"key {show(self.key)}"
         state = "does not exist" if self.version == 0 else f"is at version {self.version}"
-        return f"version mismatch: {key} {state}; nothing was written"
+        return Unwritten(f"version mismatch: {key} {state}")
 
 
 class TargetExists(VersionMismatch):
     """A copy or move without `overwrite` has found its target `key` at `version`."""
 
     code = None
+    unwritten = None
 
     def __init__(self, version: int, key: bytes) -> None:
         super().__init__(version, key)
@@ -559,13 +577,14 @@ class BadCounter(RaftKVError):
         self.current = current
         self.overflows = overflows
 
-    def __str__(self) -> str:
+    @property
+    def unwritten(self) -> Unwritten:
         shown = show(self.current[:SHOWN_BYTES_MAX]) + "…" * (len(self.current) > SHOWN_BYTES_MAX)
         if self.overflows:
-            return f"the value is {shown}, and the sum would overflow 64 bits; nothing was written"
+            return Unwritten(f"the value is {shown}, and the sum would overflow 64 bits")
         digits = self.current.removeprefix(b"-")
         is_too_large = digits.isdigit() and len(digits) >= len(str(1 << 63))
-        return f"the value {shown} is not {'a 64-bit' if is_too_large else 'an'} integer; nothing was written"
+        return Unwritten(f"the value {shown} is not {'a 64-bit' if is_too_large else 'an'} integer")
 
 
 class WrongType(RaftKVError):
@@ -582,9 +601,13 @@ class WrongType(RaftKVError):
         self.type_name = type_name
         self.key = key
 
-    def __str__(self) -> str:
+    @property
+    def problem(self) -> str:
         key = "the key" if self.key is None else f"key {show(self.key)}"
-        return f"{key} holds a {self.type_name}, not a string; use a Redis client for its elements"
+        return f"{key} holds a {self.type_name}, not a string"
+
+    def __str__(self) -> str:
+        return f"{self.problem}; use a Redis client for its elements"
 
 
 class SnapshotLost(RaftKVError):
@@ -608,11 +631,19 @@ class NotRetained(RaftKVError):
 
     code: ClassVar[int] = 37
     shape = (_STR, _INT)
+    remedy: Remedy | None = None
+    """The parts of `reason`, if it suggests a command without its arguments. Only the client sets this."""
 
     def __init__(self, reason: str, floor_us: int = 0) -> None:
         super().__init__(reason, floor_us)
         self.reason = reason
         self.floor_us = floor_us
+
+    @classmethod
+    def suggesting(cls, remedy: Remedy) -> NotRetained:
+        error = cls(remedy.text())
+        error.remedy = remedy
+        return error
 
     def __str__(self) -> str:
         if not self.floor_us:
@@ -645,9 +676,9 @@ class UndoRefused(RaftKVError):
         reasons = "; ".join(f"key {show(key)} {OBSTACLES[obstacle]}" for obstacle, key in self.examples.items())
         return reasons if self.count == 1 else f"{self.count:,} keys can't be undone: {reasons}"
 
-    def __str__(self) -> str:
-        advice = "; pass with_ttl=True to undo keys with a TTL" if "ttl" in self.examples else ""
-        return f"{self.problem}; nothing was written{advice}"
+    @property
+    def unwritten(self) -> Unwritten:
+        return Unwritten(self.problem, "pass with_ttl=True to undo keys with a TTL" if "ttl" in self.examples else "")
 
 
 class Denied(RaftKVError):

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.protocol import errors
-from raftkv.protocol.error_details import Details, Tried
+from raftkv.protocol.error_details import Details, Remedy, Tried
 from raftkv.protocol.errors import BY_CODE, Malformed, RaftKVError, from_result, from_wire
 from raftkv.protocol.frames import decode_body, encode_body
 from raftkv.protocol.transport.channel import OutdatedServer
@@ -195,6 +195,21 @@ def test_what_a_client_knows_of_its_request_stays_there() -> None:
         assert pickle.loads(pickle.dumps(error)).details == details
 
 
+@pytest.mark.parametrize(
+    "error",
+    [
+        *(error for _, error in EXAMPLES),
+        errors.TargetExists(1, b"k"),
+        errors.UndoConflict([b"k"]),
+        errors.UndoRefused(1, {"ttl": b"k"}),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_unwritten_omits_only_the_outcome(error: RaftKVError) -> None:
+    text = str(error) if error.unwritten is None else error.unwritten.text(with_outcome=False)
+    assert text == str(error).replace("; nothing was written", "")
+
+
 def test_long_values_are_cut() -> None:
     assert errors.show(b"a\x00") == r"'a\x00'"
     assert errors.show(b"x" * 100).endswith("… (100 bytes)")
@@ -207,6 +222,7 @@ def test_long_values_are_cut() -> None:
     [
         *(error for _, error in EXAMPLES),
         errors.CommitUnknown(bytes(16), "no answer"),
+        errors.NotRetained.suggesting(Remedy("there is no version 1", "raftkv-kv changes --key", "lists versions")),
         errors.ConnectFailed("h:1", "connection refused", is_refused=True),
         errors.VersionMismatch(3, b"k"),
     ],

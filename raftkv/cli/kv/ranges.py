@@ -139,10 +139,9 @@ def partial_failure(session: Session, call: Call, failure: Exception, advice: st
     from raftkv.protocol.errors import CommitUnknown
 
     error = failure.__cause__ or failure  # the exit code is the cause's
-    text = describe(for_command(call, error), controllers=session.settings.controllers)
+    text = describe(for_command(call, error), controllers=session.settings.controllers, is_batch=True)
     if isinstance(error, CommitUnknown):  # its advice warns against a retry
         text = error.problem
-    text = text.replace("; nothing was written", "")  # true only of one batch
     return LocalFailure(f"{call}: {text}" + (advice and f"; {advice}"), exit_code_of(error))
 
 

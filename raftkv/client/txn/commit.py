@@ -19,7 +19,7 @@ from raftkv.client.rpc.deadlines import bounded_s
 from raftkv.client.rpc.retry import Call
 from raftkv.client.txn.coordinators import Driver, coordinators_of
 from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.protocol.error_details import Details
+from raftkv.protocol.error_details import Details, Unwritten
 from raftkv.protocol.errors import (
     Aborted,
     CommitUnknown,
@@ -110,10 +110,11 @@ class Commit:
         router = self._cluster.router
         gids = router.coordinator_gids or await router.find_coordinators(self._call)
         if not gids:
-            raise self._call.unavailable(
-                "the keys span several groups, and no coordinator is registered; nothing was written; start "
-                "coordinators with `raftkv coordinator`"
-            )
+            problem = "the keys span several groups, and no coordinator is registered"
+            advice = "start coordinators with `raftkv coordinator`"
+            error = self._call.unavailable(Unwritten(problem, advice).text())
+            error.unwritten = Unwritten(f"{self._call.what}: {problem}", advice)
+            raise error
         return Driver(self._cluster, self._txid, coordinators_of(self._txid, gids))
 
     # ---- a reply was lost

@@ -18,6 +18,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.undo.rules import IN_BACKUPS, Journal, decoded, read_rules, select
 from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.error_details import Remedy
 from raftkv.protocol.errors import OBSTACLES, BadRequest, NotRetained, WrongType, show
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.replies.journals import (
@@ -230,11 +231,13 @@ async def changes_back_to(reader: Reader, version: int) -> AsyncGenerator[Journa
             if record.version == version and record.was != WAS_STRING:
                 raise NotRetained(f"{subject} {_LOST[record.was]}")
             if record.revision <= version or 0 < record.version < version:
-                raise NotRetained(f"there is no {subject}; `raftkv-kv changes --key` lists its versions")
+                problem = f"there is no {subject}"
+                raise NotRetained.suggesting(Remedy(problem, "raftkv-kv changes --key", "lists its versions"))
             yield record
             if record.version == version:
                 return
-    raise NotRetained(f"{subject} is not retained; `raftkv-kv changes --key` lists the versions that are; {IN_BACKUPS}")
+    effect = f"lists the versions that are; {IN_BACKUPS}"
+    raise NotRetained.suggesting(Remedy(f"{subject} is not retained", "raftkv-kv changes --key", effect))
 
 
 async def get_at_version(kv: RaftKV, key: bytes, version: int) -> Value:

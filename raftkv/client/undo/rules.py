@@ -17,6 +17,7 @@ from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Retain
+from raftkv.protocol.error_details import Remedy
 from raftkv.protocol.errors import BadRequest, Busy, NotRetained, TooLarge, show
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, RETAINED_PREFIX_BYTES_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN
 from raftkv.protocol.replies.journals import RuleState, ShardRules
@@ -160,6 +161,5 @@ def select(rules: dict[bytes, States], prefix: bytes, shards: Sequence[int]) -> 
         )
     below = f" as a whole, only those of {', '.join(map(show, rules))}" if rules else ""
     what = f"changes of {show(prefix)}" if prefix else "changes of all keys" if rules else "changes"
-    raise NotRetained(
-        f"{what} are not retained{below}; `raftkv-ctl retain PREFIX TIME` keeps future changes, and {IN_BACKUPS}"
-    )
+    effect = f"keeps future changes, and {IN_BACKUPS}"
+    raise NotRetained.suggesting(Remedy(f"{what} are not retained{below}", "raftkv-ctl retain PREFIX TIME", effect))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.client.undo.changes import Reader, changes_back_to, check_old_version, key_reader, now_us
 from raftkv.client.undo.rules import IN_BACKUPS
 from raftkv.client.values import Collection, ExpiringValue, Value
+from raftkv.protocol.error_details import Remedy
 from raftkv.protocol.errors import NotRetained, Obstacle, RaftKVError, UndoConflict, UndoRefused, VersionMismatch, show
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.replies.journals import (
@@ -161,9 +162,8 @@ async def _expired(reader: Reader, key: bytes, leader_us: int) -> RaftKVError:
             if not record.ttl_ms or record.applied_us + 1000 * record.ttl_ms > leader_us:
                 options = f"--to-version {record.version}{' --with-ttl' if record.ttl_ms else ''}"
                 return NotRetained(f"key {show(key)} has expired; {options} restores its value from before that TTL")
-    return NotRetained(
-        f"key {show(key)} has expired, and an expiry keeps no value; `raftkv-kv changes --key` lists earlier values"
-    )
+    problem = f"key {show(key)} has expired, and an expiry keeps no value"
+    return NotRetained.suggesting(Remedy(problem, "raftkv-kv changes --key", "lists earlier values"))
 
 
 async def write_key(kv: RaftKV, step: Step) -> Value | None:

@@ -22,11 +22,12 @@ if TYPE_CHECKING:
 async def not_retained(session: Session, call: Call, error: NotRetained, subject: bytes, is_key: bool) -> LocalFailure:
     """`subject` is the key or prefix of the call."""
     text = error.reason
-    if subject:
-        parent = subject[: max(map(subject.rfind, DELIMITERS)) + 1] if is_key else b""
-        text = text.replace("raftkv-ctl retain PREFIX TIME", retain_command(session, parent or subject))
-        versions = command_line(session, "raftkv-kv", "changes", (), "--key", subject)
-        text = text.replace("raftkv-kv changes --key", versions)
+    if subject and (remedy := error.remedy):
+        if remedy.command == "raftkv-ctl retain PREFIX TIME":
+            parent = subject[: max(map(subject.rfind, DELIMITERS)) + 1] if is_key else b""
+            text = remedy.text(retain_command(session, parent or subject))
+        else:
+            text = remedy.text(command_line(session, "raftkv-kv", "changes", (), "--key", subject))
     if error.floor_us:
         rules = [rule for rule in await known_rules(session, call, subject) or () if subject.startswith(rule.prefix)]
         keep_s = max((rule.keep_s for rule in rules), default=0)
