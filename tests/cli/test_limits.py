@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.cli.limits import NO_ERROR, SECTIONS, Limit, number, page
+from scripts.limits_page import NO_ERROR, SECTIONS, Limit, number, page
 
 SOURCE = Path(raftkv.__file__).parent
 ROOT = SOURCE.parent
@@ -17,15 +17,14 @@ LIMITS = [limit for limits in SECTIONS.values() for limit in limits]
 
 
 def test_the_page_is_what_is_generated() -> None:
-    command = "python -m raftkv.cli.limits > docs/reference/limits.md"
+    command = "python scripts/limits_page.py > docs/reference/limits.md"
     assert (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
 
 
 @cache
 def sources() -> list[str]:
-    """The modules but the table itself, with adjacent string literals joined."""
-    paths = [path for path in SOURCE.rglob("*.py") if path != SOURCE / "cli" / "limits.py"]
-    return [re.sub(r'"\s+f?"', "", path.read_text(encoding="utf-8")) for path in paths]
+    """The modules, with adjacent string literals joined."""
+    return [re.sub(r'"\s+f?"', "", path.read_text(encoding="utf-8")) for path in SOURCE.rglob("*.py")]
 
 
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: limit.constant)

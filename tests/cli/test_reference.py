@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.reference import page
 from raftkv.cli.tools.catalogue import CommandRow, programs
+from scripts.commands_page import page
 
 ROOT = Path(__file__).parents[2]
 ROWS = {row.path: row for program in programs() for row in program.all()}
 
 
 def test_the_page_is_what_is_generated() -> None:
-    command = "python -m raftkv.cli.reference > docs/reference/commands.md"
+    command = "python scripts/commands_page.py > docs/reference/commands.md"
     assert (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
 
 

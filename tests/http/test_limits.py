@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import pytest
 
-from raftkv.cli.limits import SECTIONS
 from raftkv.http import limits
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
+from scripts.limits_page import SECTIONS
 from tests.http.gateway import Gateway
 from tests.waiting import HANG_S
 

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import pytest
 import redis
 
-from raftkv.cli import limits
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
+from scripts import limits_page
 from tests.cli.clusters import BIN
 from tests.system.resp import redis_server
 from tests.waiting import HANG_S
@@ -30,7 +30,7 @@ CPU_S_MAX = 2
 REFERENCE_S = 0.3
 """The CPU time of the loop in `slowness` on a 2 GHz Xeon."""
 LIMITS = {
-    **{limit.constant.rpartition(".")[2]: int(limits.number(limit)) for limit in limits.SECTIONS["Import"]},
+    **{limit.constant.rpartition(".")[2]: int(limits_page.number(limit)) for limit in limits_page.SECTIONS["Import"]},
     "KEY_BYTES_MAX": KEY_BYTES_MAX,
     "VALUE_BYTES_MAX": VALUE_BYTES_MAX,
     "TXN_KEYS_MAX": TXN_KEYS_MAX,

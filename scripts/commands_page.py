@@ -1,4 +1,4 @@
-"""Generates the command reference from the catalogue: `python -m raftkv.cli.reference > docs/reference/commands.md`.
+"""Generates the command reference from the catalogue: `python scripts/commands_page.py > docs/reference/commands.md`.
 
 A test fails if the page is out of date.
 """
@@ -23,7 +23,7 @@ in the configuration file. The command line overrides the environment, and the e
 Every command of `raftkv-kv` and `raftkv-ctl` takes the [global options](#global-options) in addition to its own. Of
 those, only `-o` and `--timeout` are allowed on a line of a script or in the interactive shell.
 
-Don't edit this page: `python -m raftkv.cli.reference > docs/reference/commands.md` generates it.
+Don't edit this page: `python scripts/commands_page.py > docs/reference/commands.md` generates it.
 """
 
 _FAMILIES = {

@@ -1,4 +1,4 @@
-"""Generates the list of all user-visible limits: `python -m raftkv.cli.limits > docs/reference/limits.md`.
+"""Generates the list of all user-visible limits: `python scripts/limits_page.py > docs/reference/limits.md`.
 
 A test fails if the page is out of date, or if it quotes an error message that does not occur in the source.
 """
@@ -24,7 +24,7 @@ The last column of each table quotes the error that a client gets when it exceed
 transient, and clients retry the request until their timeout. Where the column says *no error*, it describes what
 happens instead.
 
-Don't edit this page: `python -m raftkv.cli.limits > docs/reference/limits.md` generates it.
+Don't edit this page: `python scripts/limits_page.py > docs/reference/limits.md` generates it.
 """
 
 _TAIL = """\
