@@ -119,12 +119,8 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
         "Read or search the manual; print systemd units and alerts.",
     ),
     "completion": ("raftkv.cli.tools.completion", "completion", "Print a shell completion script."),
-    "sim": (
-        "raftkv.cli.tools.verification",
-        "sim",
-        "Run the real daemons in a deterministic simulation, once per seed.",
-    ),
-    "check": ("raftkv.cli.tools.verification", "check", "Check a recorded client history for linearizability."),
+    "sim": ("raftkv.cli.tools.sim", "sim", "Run the real daemons in a deterministic simulation, once per seed."),
+    "check": ("raftkv.cli.tools.check", "check", "Check a recorded client history for linearizability."),
     "ctl": ("", "", "Shard map and health: Join, Leave, Move, Query, Status (the same as raftkv-ctl)."),
     "kv": ("", "", "Keys and values: Put, Get, Append, Delete, Cas, Scan (the same as raftkv-kv)."),
 }
@@ -205,7 +201,7 @@ def _program_with(name: str) -> str:
     return found[0] if len(found) == 1 else ""
 
 
-def _place_in_config(error: click.UsageError) -> str:
+def _location_in_config(error: click.UsageError) -> str:
     """Return where in the configuration file a bad value stands: the file and the key.
 
     The text is empty if the value came from somewhere else.
@@ -251,9 +247,8 @@ def _run_click(arguments: Sequence[str]) -> int:
         return ExitCode.USAGE
     except click.UsageError as error:
         path = error.ctx.command_path if error.ctx else "raftkv"
-        place = _place_in_config(error)
-        if place:
-            note(f"{path}: {place}: {error.message}")
+        if location := _location_in_config(error):
+            note(f"{path}: {location}: {error.message}")
             return ExitCode.USAGE
         note(f"{path}: {' '.join(error.format_message().split())} (see `{path} --help`)")
         return ExitCode.USAGE

@@ -25,7 +25,7 @@
                 edits the log and the tables on a simulated disk
     probes      coverage counters for rare states
     scenario    the settings of a run, read from scenarios/*.toml
-    run, main   one seed's run, and the `raftkv sim` command; arguments is its argument parser
+    run, main   one seed's run, and the work of `raftkv sim`: many seeds and their summary
     next_release
                 a mock future release, for testing rolling upgrades
     commands    the commands that exist only in simulations

@@ -1,12 +1,10 @@
-"""The `raftkv sim` command: runs seeds, prints one line per seed, and summarizes which rare states were reached.
+"""The work of `raftkv sim`: runs seeds, prints one line per seed, and summarizes which rare states were reached.
 
-`main(argv)` returns the exit status, which is 1 if any seed is violated or undecided. For such a seed it prints the
-replay command, the timeline of faults and the violations.
+For a seed that is violated or undecided, it prints the replay command, the timeline of faults and the violations.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import logging
@@ -17,12 +15,10 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.protocol.local_paths import check_local
-from raftkv.sim.arguments import OneLineParser, duration
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.nemesis import check_faults
 from raftkv.sim.probes import KNOWN
-from raftkv.sim.scenario import Scenario, ScenarioError, load, names
+from raftkv.sim.scenario import Scenario, ScenarioError, load
 
 if TYPE_CHECKING:
     from raftkv.sim.run import Report
@@ -35,96 +31,44 @@ FIELDS = (
 )  # fmt: skip
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run as the arguments say. Return 0 if all seeds passed, 1 if one didn't, 2 for bad arguments."""
-    options = arguments().parse_args(argv)
+def simulate(
+    seeds: Sequence[int],
+    scenario_name: str,
+    *,
+    virtual_seconds: float | None = None,
+    jobs: int = 1,
+    prints_json: bool = False,
+    history_path: str | None = None,
+    prints_logs: bool = False,
+) -> int:
+    """Run the seeds of a built-in scenario or a TOML file in `jobs` processes, and print the results.
+
+    Return the exit status: 0 if all seeds passed, 1 if one didn't, and 2 if the scenario is invalid. The history is
+    written only if there is a single seed.
+    """
     try:
-        scenario = load(options.scenario)
+        scenario = load(scenario_name)
         check_faults(scenario)
     except ScenarioError as error:
         sys.stderr.write(f"raftkv sim: {error}\n")
         return 2
-    if options.virtual_seconds is not None:
-        scenario = scenario.with_seconds(options.virtual_seconds)
-    seeds = [options.seed] if options.seed is not None else options.seeds
+    if virtual_seconds is not None:
+        scenario = scenario.with_seconds(virtual_seconds)
     totals = Totals()
-    show = _show if options.log else None
-    for report in _with_progress(_reports(seeds, scenario, options.jobs, show), len(seeds)):
+    show = _show if prints_logs else None
+    for report in _with_progress(_reports(seeds, scenario, jobs, show), len(seeds)):
         write = sys.stdout.write
         totals.add(report)
-        write(as_json(report) + "\n" if options.output == "json" else as_line(report) + "\n")
-        if options.history and len(seeds) == 1:
+        write(as_json(report) + "\n" if prints_json else as_line(report) + "\n")
+        if history_path and len(seeds) == 1:
             report.history.header.update(seed=report.seed, scenario=report.scenario, faults=report.timeline)
-            report.history.write(options.history)
-        if not report.passed and options.output != "json":
-            write(explanation(report, options.scenario, options.virtual_seconds))
+            report.history.write(history_path)
+        if not report.passed and not prints_json:
+            write(explanation(report, scenario_name, virtual_seconds))
         sys.stdout.flush()
-    if options.output != "json":
+    if not prints_json:
         sys.stdout.write(totals.text())
     return 0 if not totals.bad else 1
-
-
-_ABOUT = """Run the real daemons in a deterministic simulation with fault injection.
-
-  raftkv sim --seed 42                     run one seed; a seed always produces the same history
-  raftkv sim --seeds 1..100 --jobs 2       run many seeds, and list the rare states they reached
-  raftkv sim --seed 42 --log               also print the daemons' logs
-"""
-
-
-def arguments() -> argparse.ArgumentParser:
-    """Return the parser for the arguments of `raftkv sim`."""
-    parser = OneLineParser(prog="raftkv sim", description=_ABOUT, formatter_class=argparse.RawDescriptionHelpFormatter)
-    which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("--seed", type=int, metavar="N", help="run one seed")
-    which.add_argument("--seeds", type=_range, metavar="A..B", help="run seeds A to B, inclusive")
-    known = ", ".join(names())
-    parser.add_argument("--scenario", default="mix", metavar="FILE", help=f"a TOML file, or one of {known}")
-    parser.add_argument(
-        "--virtual-seconds", type=_above_zero(duration), metavar="S", help="override the scenario's duration"
-    )
-    parser.add_argument(
-        "--jobs", type=_above_zero(int), default=1, metavar="N", help="number of seeds to run in parallel"
-    )
-    parser.add_argument(
-        "-o",
-        "--output",
-        choices=("text", "json"),
-        default="text",
-        help="output format; json prints one object per seed",
-    )
-    parser.add_argument(
-        "--history", type=_written_path, metavar="FILE", help="write the history to FILE (single seed only)"
-    )
-    parser.add_argument("--log", action="store_true", help="print the daemons' logs with virtual timestamps")
-    return parser
-
-
-def _above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
-    def parse(text: str) -> float:
-        try:
-            number = kind(text)
-        except ValueError:
-            number = 0
-        if not 0 < number < 1e9:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a positive number")
-        return number
-
-    return parse
-
-
-def _written_path(text: str) -> str:
-    try:
-        return check_local(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-
-
-def _range(text: str) -> range:
-    first, dots, last = text.partition("..")
-    if not dots or not first.isdigit() or not last.isdigit() or int(first) > int(last):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a range A..B with A <= B")
-    return range(int(first), int(last) + 1)
 
 
 def _reports(

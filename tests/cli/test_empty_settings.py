@@ -19,7 +19,7 @@ def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("RAFTKV_CONFIG", "config.toml")
     for name in ("raise_once", "ignore"):  # leave pytest's signal handlers alone
         monkeypatch.setattr(interrupts, name, lambda: None)
-    for name in ("cli.node.run_node", "daemons.process.run_daemon", "cli.local.cluster.down"):
+    for name in ("cli.tools.node.run_node", "daemons.process.main.run_daemon", "cli.tools.local.cluster.down"):
         monkeypatch.setattr(f"raftkv.{name}", lambda *_, **__: 0)
     return lambda line, *more: (main._run_click([*line.split(), *more]), capsys.readouterr().err)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -17,11 +16,9 @@ from raftkv.cli.main import _root
 from raftkv.cli.tools import catalogue
 from raftkv.client.settings import CLIENT_KEYS, DAEMON_KEYS
 from raftkv.kubernetes.__main__ import programs as hooks
-from raftkv.sim import main as sim
-from raftkv.sim.check import file as check
 from raftkv.sim.scenario import load
 
-REFUSALS = (ValueError, click.BadParameter, argparse.ArgumentTypeError)
+REFUSALS = (ValueError, click.BadParameter)
 TIME_NAME = re.compile(
     r"^\S*(\b|_)(timeout|interval|duration|deadline|delay|period|ttl|age|since|until|days|hours|minutes|seconds|ms)\b"
     r"| (TIME|TIMESTAMP|SECONDS|DURATION)$"
@@ -58,9 +55,6 @@ def settings() -> Iterator[Setting]:
         yield from (Setting(f"{option.names[-1]} {option.metavar}", option.parse) for option in options if option.parse)
     yield from click_settings(_root())
     yield from click_settings(hooks)
-    for action in (*sim.arguments()._actions, *check.arguments()._actions):
-        if action.option_strings and action.nargs != 0:
-            yield Setting(f"{action.option_strings[-1]} {action.metavar}", action.type or str)
     yield from (Setting(key, parse) for keys in (CLIENT_KEYS, DAEMON_KEYS) for key, parse in keys.items())
 
 

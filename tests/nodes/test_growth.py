@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.timeout(1200
 
 CLIENT = """
 import sys
-from raftkv.client.blocking.clients import SyncRaftKV
+from raftkv import SyncRaftKV
 
 with SyncRaftKV([sys.argv[1]], timeout_s=60) as kv:
     for _ in range(60):

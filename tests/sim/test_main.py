@@ -1,4 +1,4 @@
-"""The command: arguments, output, exit status."""
+"""`raftkv sim` and `raftkv check`: arguments, output, exit status."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from pathlib import Path
 import pexpect
 import pytest
 
+from raftkv.cli import interrupts
+from raftkv.cli.main import _run_click
 from raftkv.sim.check.history import History
-from raftkv.sim.main import FIELDS, main
+from raftkv.sim.main import FIELDS
 from raftkv.sim.nemesis import Nemesis, check_faults
 from raftkv.sim.scenario import ScenarioError, load, names, parse
 from tests.sim.ablations import duplicate_applied
@@ -20,9 +22,19 @@ from tests.sim.ablations import duplicate_applied
 pytestmark = pytest.mark.timeout(900)
 
 
+@pytest.fixture(autouse=True)
+def keep_signal_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("raise_once", "ignore"):
+        monkeypatch.setattr(interrupts, name, lambda: None)
+
+
+def sim(arguments: list[str]) -> int:
+    return _run_click(["sim", *arguments])
+
+
 @pytest.mark.long
 def test_a_line_of_json_a_seed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    assert main(["--seeds", "1..2", "--scenario", "calm", "--virtual-seconds", "3", "-o", "json"]) == 0
+    assert sim(["--seeds", "1..2", "--scenario", "calm", "--virtual-seconds", "3", "-o", "json"]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [line["seed"] for line in lines] == [1, 2]
     for line in lines:
@@ -35,7 +47,7 @@ def test_a_line_of_json_a_seed(capsys: pytest.CaptureFixture[str], tmp_path: Pat
 @pytest.mark.long
 def test_text_ends_with_the_probes(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     path = tmp_path / "history"
-    assert main(["--seed", "1", "--scenario", "calm", "--virtual-seconds", "3", "--history", str(path)]) == 0
+    assert sim(["--seed", "1", "--scenario", "calm", "--virtual-seconds", "3", "--history", str(path)]) == 0
     out = capsys.readouterr().out
     assert "seed 1: passed" in out
     assert "probes hit: " in out and "group formed" in out
@@ -45,7 +57,7 @@ def test_text_ends_with_the_probes(capsys: pytest.CaptureFixture[str], tmp_path:
 
 @pytest.mark.long
 def test_a_bar_on_a_terminal() -> None:
-    arguments = ["-m", "raftkv.sim", "--seeds", "1..3", "--scenario", "calm", "--virtual-seconds", "2"]
+    arguments = ["-m", "raftkv", "sim", "--seeds", "1..3", "--scenario", "calm", "--virtual-seconds", "2"]
     environment = {**os.environ, "TERM": "xterm"}
     terminal = pexpect.spawn(sys.executable, arguments, timeout=300, encoding="utf-8", env=environment)
     shown = str(terminal.read())
@@ -62,7 +74,7 @@ def test_a_seed_that_breaks_the_simulator_is_named_and_the_others_go_on(
         raise RuntimeError("a slip of ours")
 
     monkeypatch.setattr(Nemesis, "start", strike)
-    assert main(["--seeds", "1..2", "--scenario", "calm", "--virtual-seconds", "3"]) == 1
+    assert sim(["--seeds", "1..2", "--scenario", "calm", "--virtual-seconds", "3"]) == 1
     out = capsys.readouterr().out
     assert out.count("SimulatorFailed") == 2 and out.count("RuntimeError: a slip of ours") == 2
     assert "replay: raftkv sim --seed 2 --scenario calm" in out
@@ -73,7 +85,7 @@ def test_a_violated_seed_says_how_to_replay_it(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     duplicate_applied(monkeypatch)
-    assert main(["--seeds", "1..4", "--scenario", "network", "--virtual-seconds", "10"]) == 1
+    assert sim(["--seeds", "1..4", "--scenario", "network", "--virtual-seconds", "10"]) == 1
     out = capsys.readouterr().out
     assert "replay: raftkv sim --seed " in out
     assert "--scenario network --virtual-seconds 10" in out
@@ -90,22 +102,39 @@ def test_a_violated_seed_says_how_to_replay_it(
         ["--seed", "1", "--virtual-seconds", "0"],
         ["--seed", "1", "--virtual-seconds", "nan"],
         ["--seeds", "1..2", "--jobs", "0"],
+        ["--seeds", "1..2", "--jobs", "x"],
+        ["--seed", "0", "--seeds", "1..2"],
+        ["--seed", "1", "--history", ""],
+        ["--seed", "1", "--history", "host:/history"],
     ],
 )
 def test_bad_arguments_exit_2(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(argv)
-    assert ended.value.code == 2
+    assert sim(argv) == 2
+    out, errors = capsys.readouterr()
+    assert not out and errors.startswith("raftkv sim: ") and errors.count("\n") == 1
+
+
+def test_check_reports_every_file_and_exits_with_the_worst_status(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    path = tmp_path / "history"
+    History({}, []).write(path)
+    assert _run_click(["check", str(path)]) == 0
+    assert _run_click(["check", str(tmp_path), "--deadline", "1m", str(path)]) == 2
+    out, errors = capsys.readouterr()
+    assert out == f"passed: 0 operations\n{path}: passed: 0 operations\n"
+    assert errors.startswith(f"raftkv check: {tmp_path}: ")
+    assert _run_click(["check"]) == _run_click(["check", "--deadline", "soon", str(path)]) == 2
 
 
 def test_an_unknown_scenario_names_those_there_are(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seed", "1", "--scenario", "nosuch"]) == 2
+    assert sim(["--seed", "1", "--scenario", "nosuch"]) == 2
     assert "built-in scenarios:" in capsys.readouterr().err
 
 
 def test_an_unknown_fault_names_those_there_are(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     (tmp_path / "odd.toml").write_text("[nemesis.faults]\nearthquake = 1\n")
-    assert main(["--seed", "1", "--scenario", str(tmp_path / "odd.toml")]) == 2
+    assert sim(["--seed", "1", "--scenario", str(tmp_path / "odd.toml")]) == 2
     assert "odd: unknown fault 'earthquake'; valid faults: " in capsys.readouterr().err
 
 

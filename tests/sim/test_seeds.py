@@ -1,4 +1,4 @@
-"""Seeds of every scenario, as far as the time of a test suite goes; `python -m raftkv.sim` runs as many as wanted."""
+"""Seeds of every scenario, as far as the time of a test suite goes; `raftkv sim` runs as many as wanted."""
 
 from __future__ import annotations
 

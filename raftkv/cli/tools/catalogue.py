@@ -1,8 +1,7 @@
 """A catalogue of all programs, commands and options, for the reference page and shell completion.
 
-It is derived from the command tables (`raftkv-kv`, `raftkv-ctl`), the argparse parsers (`sim`, `check`) and the click
-commands (all others), so no command is described twice. This module imports nearly everything; programs must not
-import it at startup.
+It is derived from the command tables (`raftkv-kv`, `raftkv-ctl`) and the click commands (`raftkv`), so no command is
+described twice. This module imports nearly everything; programs must not import it at startup.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import inspect
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import click
 
@@ -22,9 +21,6 @@ from raftkv.cli.main import _COMMANDS, _root
 from raftkv.cli.shell.backslash import Interpreter, is_own, with_backslash_commands
 from raftkv.cli.shell.state import ShellState
 from raftkv.protocol.users import BY_NAME
-
-if TYPE_CHECKING:
-    import argparse
 
 TABLE_PROGRAMS = ("raftkv-kv", "raftkv-ctl")
 FILE, DIRECTORY, COMMAND = "FILE", "DIR", "COMMAND"
@@ -163,14 +159,14 @@ def _click_command(command: click.Command, path: str, summary: str) -> CommandRo
     options = tuple(
         _click_option(param, context) for param in params if isinstance(param, click.Option) and not param.hidden
     )
-    words = tuple(_click_words(param.type) for param in params if isinstance(param, click.Argument))
+    words = tuple(_click_words(param) for param in params if isinstance(param, click.Argument))
     below: list[CommandRow] = []
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             one = command.get_command(context, name)
             assert one is not None
             text = _COMMANDS[name][2] if path == "raftkv" else one.get_short_help_str(200)
-            below.append(_passed_on(name, text) if name in _PASSED_ON else _click_command(one, f"{path} {name}", text))
+            below.append(_alias(name, text) if name in ("kv", "ctl") else _click_command(one, f"{path} {name}", text))
     usage = " ".join([path, *command.collect_usage_pieces(context)])
     return CommandRow(path, summary or shown.splitlines()[0], f"{usage}\n\n{shown}", options, tuple(below), words)
 
@@ -183,50 +179,22 @@ def _click_option(param: click.Option, context: click.Context) -> OptionRow:
     if isinstance(param.type, click.types.IntParamType | click.types.FloatParamType) and param.metavar is None:
         metavar = "N"
     limits = f" ({extra['range']})" if "range" in extra else ""
-    words = _click_words(param.type) or ((metavar,) if metavar in (FILE, DIRECTORY) else ())
+    words = _click_words(param) or ((metavar,) if metavar in (FILE, DIRECTORY) else ())
     variables = ", ".join(extra.get("envvars", ()))
     return OptionRow((*param.opts, *param.secondary_opts), metavar, text.strip() + limits, variables, default, words)
 
 
-def _click_words(kind: click.ParamType[object]) -> tuple[str, ...]:
+def _click_words(param: click.Parameter) -> tuple[str, ...]:
+    kind = param.type
     if isinstance(kind, click.Choice):
         return tuple(str(choice) for choice in kind.choices)
     if isinstance(kind, click.Path):
         return (FILE,) if kind.dir_okay is False else (DIRECTORY,)
-    return ()
+    return (FILE,) if param.metavar == f"{FILE}..." else ()
 
 
-# ---- from the parsers of sim and check
-
-_PASSED_ON = ("sim", "check", "kv", "ctl")
-
-
-def _passed_on(name: str, summary: str) -> CommandRow:
-    """Return the row of `kv`, `ctl`, `sim` or `check`.
-
-    click can't tell their options, because these commands parse their arguments themselves.
-    """
-    if name in ("kv", "ctl"):
-        program = _table_program(f"raftkv-{name}")
-        text = f"raftkv {name} [OPTIONS] [COMMAND ARG…]\n\nAn alias for raftkv-{name}."
-        return CommandRow(f"raftkv {name}", summary, text, program.options, program.below)
-    if name == "sim":
-        from raftkv.sim.main import arguments
-    else:
-        from raftkv.sim.check.file import arguments
-    parser = arguments()
-    options = tuple(_argparse_option(action) for action in parser._actions if action.option_strings)
-    words = ((FILE,),) if name == "check" else ()
-    usage = f"raftkv {name} [OPTIONS]{' FILE …' if words else ''}"
-    return CommandRow(
-        f"raftkv {name}", summary, f"{usage}\n\n{(parser.description or '').rstrip()}", options, words=words
-    )
-
-
-def _argparse_option(action: argparse.Action) -> OptionRow:
-    flag = action.nargs == 0
-    choices = tuple(str(choice) for choice in action.choices or ())
-    metavar = "" if flag else str(action.metavar or "|".join(choices))
-    default = "" if flag or action.default is None else str(action.default)
-    words = (FILE,) if metavar == FILE else choices
-    return OptionRow(tuple(action.option_strings), metavar, action.help or "", "", default, words)
+def _alias(name: str, summary: str) -> CommandRow:
+    """Return the row of `raftkv kv` or `raftkv ctl`, whose arguments click doesn't parse."""
+    program = _table_program(f"raftkv-{name}")
+    text = f"raftkv {name} [OPTIONS] [COMMAND ARG…]\n\nAn alias for raftkv-{name}."
+    return CommandRow(f"raftkv {name}", summary, text, program.options, program.below)

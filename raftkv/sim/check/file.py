@@ -1,18 +1,12 @@
-"""The `raftkv check FILE` command: runs all checks that apply to a history file. The exit status gives the result.
-
-`main` never raises an exception for a malformed file; it writes a one-line message to `errors`.
-"""
+"""The work of `raftkv check FILE`: runs all checks that apply to a history file. The exit status gives the result."""
 
 from __future__ import annotations
 
-import argparse
-import sys
 from collections.abc import Sequence
 from enum import IntEnum
 from pathlib import Path
 from typing import TextIO
 
-from raftkv.sim.arguments import OneLineParser, duration
 from raftkv.sim.check.appends import check_appends, is_append_only
 from raftkv.sim.check.history import History, HistoryError, Kind
 from raftkv.sim.check.linearizability import DEADLINE_S, check_linearizability
@@ -67,43 +61,20 @@ def check_file(path: str | Path, *, deadline_s: float | None = DEADLINE_S) -> Ve
     return check_history(History.read(path), deadline_s=deadline_s)
 
 
-_ABOUT = """Check recorded histories for linearizability, exactly-once appends and strict serializability.
-`raftkv manual histories` describes the file format.
+def check_files(paths: Sequence[str], out: TextIO, errors: TextIO, *, deadline_s: float = DEADLINE_S) -> Exit:
+    """Write the verdict on each file to `out`, and return the worst exit status of all.
 
-  raftkv check history.jsonl
-  raftkv check --deadline 600 run1.jsonl run2.jsonl
-"""
-
-
-def arguments() -> argparse.ArgumentParser:
-    """Return the parser for the arguments of `raftkv check`."""
-    parser = OneLineParser(
-        prog="raftkv check", description=_ABOUT, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("files", nargs="+", metavar="FILE", help="a history file in JSON Lines format")
-    parser.add_argument(
-        "--deadline",
-        type=duration,
-        default=DEADLINE_S,
-        metavar="SECONDS",
-        help="time limit per file; if exceeded, the verdict is undecided",
-    )
-    return parser
-
-
-def main(argv: Sequence[str] | None = None, out: TextIO | None = None, errors: TextIO | None = None) -> int:
-    """Check the files named in `argv`, and return the worst exit status of all (see `Exit`)."""
-    options = arguments().parse_args(argv)
-    out, errors = out or sys.stdout, errors or sys.stderr
+    A file that is missing or malformed raises no exception: it gets a one-line message in `errors`.
+    """
     statuses: set[Exit] = set()
-    for path in options.files:
+    for path in paths:
         try:
-            verdict = check_file(path, deadline_s=options.deadline)
+            verdict = check_file(path, deadline_s=deadline_s)
         except HistoryError as error:
             errors.write(f"raftkv check: {plain(str(error))}\n")
             statuses.add(Exit.USAGE)
         else:
-            prefix = f"{path}: " if len(options.files) > 1 else ""
+            prefix = f"{path}: " if len(paths) > 1 else ""
             out.write(f"{prefix}{verdict}\n")
             statuses.add(STATUS[verdict.result])
     return next(status for status in (Exit.VIOLATED, Exit.USAGE, Exit.UNDECIDED, Exit.PASSED) if status in statuses)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.sim.check.file import Exit, check_file, check_history, main
+from raftkv.sim.check.file import Exit, check_file, check_files, check_history
 from raftkv.sim.check.history import History, HistoryError, Operation
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.check.one_key import by_key, check_key
@@ -31,9 +31,9 @@ def write(path: Path, operations: list[Operation], **header: object) -> str:
     return str(path)
 
 
-def run(*argv: str) -> tuple[int, str, str]:
+def run(*paths: str, **options: float) -> tuple[int, str, str]:
     out, errors = io.StringIO(), io.StringIO()
-    status = main(argv, out, errors)
+    status = check_files(paths, out, errors, **options)
     return status, out.getvalue(), errors.getvalue()
 
 
@@ -70,7 +70,7 @@ def test_undecided(tmp_path: Path) -> None:
 def test_undecided_by_the_deadline(tmp_path: Path) -> None:
     shape = Shape(400, 15, unique=False, versions=0, conditional=0, lies=1, spread=90)
     path = write(tmp_path / "h", random_history(random.Random(1), shape))
-    status, out, _ = run(path, "--deadline", "0.05")
+    status, out, _ = run(path, deadline_s=0.05)
     assert status == Exit.UNDECIDED
     assert out.startswith("undecided: 400 operations (no answer within 0.05 s")
 

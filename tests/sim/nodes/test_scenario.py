@@ -26,7 +26,7 @@ def test_trace_does_not_depend_on_the_process_or_its_hash_seed() -> None:
     assert report.faults > 0 and report.operations > 0
     arguments = ["--scenario", "nodes", "--seed", str(SEED), "--virtual-seconds", str(SECONDS)]
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}
-    output = subprocess.check_output([sys.executable, "-m", "raftkv.sim", *arguments], env=environment, text=True)
+    output = subprocess.check_output([sys.executable, "-m", "raftkv", "sim", *arguments], env=environment, text=True)
     assert f"trace {report.trace_hash}" in output
 
 
