@@ -9,14 +9,15 @@ import pytest
 ROOT = Path(__file__).parents[1] / "raftkv"
 PATHS = (
     "cli/quick",
-    *(f"client/{name}" for name in ("attempts", "batches", "direct", "kv", "values", "writes")),
-    *("client/blocking/shortcut", "client/ranges/scan"),
-    *(f"client/{name}" for name in ("rpc/*", "sync_transactions", "transactions", "txn/*", "txn_status")),
+    *(f"client/{name}" for name in ("batches", "kv", "rpc/*", "txn/*", "values", "writes")),
+    *("client/blocking/shortcut", "client/blocking/transactions", "client/ranges/scan"),
     *(f"protocol/{name}" for name in ("errors", "frames", "messages", "raft_codec", "replies/transactions")),
     *(f"protocol/transport/{name}" for name in ("channel", "connection", "peer_link")),
-    *(f"daemons/{name}" for name in ("access/checks", "client_connection", "relay")),
-    *(f"daemons/{name}/**/*" for name in ("coordinator", "redis/execution", "replica", "shardkv")),
-    *(f"machines/{name}" for name in ("coordinator", "group/*", "kv", "machine", "records", "results", "sessions")),
+    *(f"daemons/server/{name}" for name in ("access/checks", "client_connection", "relay")),
+    *(f"daemons/{name}/**/*" for name in ("coordinator", "replica", "shardkv")),
+    "redis/execution/**/*",
+    *(f"machines/{name}" for name in ("coordinator", "machine", "records", "results", "sessions")),
+    "machines/shardkv/**/*",
     *("raft/*", "storage/engine", "storage/wal/log"),
 )
 RECORD = re.compile(r"\b(answer|body|fields|frame|item|message|operation|pair|part|record|reply|result|row)$")

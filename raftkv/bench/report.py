@@ -10,12 +10,11 @@ import math
 import platform
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import asdict
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
 from raftkv.bench.histogram import Histogram
-from raftkv.bench.plan import Tally
+from raftkv.bench.plan import Plan, Tally
 from raftkv.bench.processes import Measured
 from raftkv.bench.scenarios import SCENARIOS
 
@@ -112,12 +111,9 @@ class Report:
     def as_object(self) -> dict[str, Any]:
         """Return the report as an object for JSON. Times are seconds or, where a name says so, milliseconds."""
         plan, ending, shard_map = self.measured.plan, self.measured.ending, self.measured.shard_map
-        options = asdict(plan)
-        for name in ("scenario", "password", "password_file", "cluster_keys", "tls_data"):
-            del options[name]
         return {
             "scenario": plan.scenario,
-            "options": options,
+            "options": _options(plan),
             "versions": versions(),
             "cluster": {"config": shard_map.num, "shards": shard_map.shards, "groups": sorted(shard_map.groups)},
             "interrupted": self.measured.interrupted,
@@ -179,6 +175,29 @@ def versions() -> dict[str, str | None]:
         except PackageNotFoundError:
             found[name] = None
     return found
+
+
+def _options(plan: Plan) -> dict[str, Any]:
+    """Return the plan's options for JSON, without passwords and keys."""
+    return {
+        "controllers": plan.controllers,
+        "timeout_s": plan.timeout_s,
+        "clients": plan.clients,
+        "processes": plan.processes,
+        "duration_s": plan.duration_s,
+        "warmup_s": plan.warmup_s,
+        "keys": plan.keys,
+        "value_bytes": plan.value_bytes,
+        "conflict": plan.conflict,
+        "groups": plan.groups,
+        "batch": plan.batch,
+        "rate": plan.rate,
+        "seed": plan.seed,
+        "tls": plan.tls,
+        "user": plan.user,
+        "insecure": plan.insecure,
+        "withheld": plan.withheld,
+    }
 
 
 def _latencies(latency: Histogram) -> dict[str, float | None]:

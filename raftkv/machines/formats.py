@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 
 class Since(NamedTuple):
-    """A format or limit: the constant named `constant` has had this value since cluster version `level`."""
+    """A format or limit: the constant named `constant` has had this value since `cluster_version`."""
 
     constant: str
     value: int | bytes
@@ -35,8 +35,8 @@ FORMATS: Final = (
     Since("raft.entry.EntryKind.NOOP", 1),
     Since("raft.entry.EntryKind.MEMBERSHIP", 2),
     Since("raft.entry.EntryKind.TICK", 3),
-    Since("raft.entry.EntryKind.LEVEL", 4, 1),
-    Since("raft.entry.EntryKind.HALT", 5, 1),
+    Since("raft.entry.EntryKind.CLUSTER_VERSION", 4, 1),
+    Since("raft.entry.EntryKind.WRITE_BARRIER", 5, 1),
     # keys and rows of the engine
     Since("storage.store.ROW_VERSION", 1),
     Since("storage.store.APPLIED_KEY", b"\x00applied"),

@@ -269,7 +269,7 @@ class Cluster:
                     options = dataclasses.replace(options, auth="on")
                 host = address.partition(":")[0]
                 process = DaemonProcess(self.world, host, options, self.failed, self._exited)
-                process.release = PRESENT._replace(first=PRESENT.first[: plan.cluster_version + 1])
+                process.release = PRESENT._replace(first=PRESENT.first[: plan.level + 1])
                 process.after_turn = self._after_turn
                 process.media.on_event = probes.hit
                 group.processes.append(process)

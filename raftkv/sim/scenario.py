@@ -54,7 +54,7 @@ class ClusterPlan:
     coordinator_groups: int = 1
     clock_step_ms: float = 1.0
     next_release: float = 0.0
-    cluster_version: int = PRESENT.highest
+    level: int = PRESENT.highest
     next_floor: bool = False
     probes_lag: bool = False
     move_kib_per_s: Range = (65536, 65536)

@@ -60,8 +60,8 @@ class Scripted(BackupClient):
         op, number = BackupOp(request.op()), request.number
         await asyncio.sleep(0.5)
         if op is not BackupOp.DIGEST:
-            change = self.held.add if op in (BackupOp.WRITE_BARRIER, BackupOp.PREPARE) else self.held.discard
-            change((address, number, op in (BackupOp.WRITE_BARRIER, BackupOp.GO_ON)))
+            change = self.held.add if op in (BackupOp.HALT, BackupOp.PREPARE) else self.held.discard
+            change((address, number, op in (BackupOp.HALT, BackupOp.GO_ON)))
             return [0, True]
         if isinstance(answer := next(self.scripts[address]), Exception):
             raise answer

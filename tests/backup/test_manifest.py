@@ -32,6 +32,16 @@ def test_an_ordinary_manifest_is_what_earlier_releases_write() -> None:
     assert ORDINARY.id.hex() == "6e0009e4170299f02283b75f54d58875"
 
 
+def test_the_optional_fields_keep_their_stored_keys() -> None:
+    manifest = ORDINARY._replace(salvage=Salvaged((0,), (1,), (2,)), clock_ms=5, lags_ms=(6,), required_tls=True)
+    assert json.loads(manifest.encode())["backup"] == json.loads(FORMAT_1)["backup"] | {
+        "salvage": {"stale": [0], "missing": [1], "omitted": [2]},
+        "clock_ms": 5,
+        "lags_ms": [6],
+        "required_tls": True,
+    }
+
+
 def test_a_salvaged_manifest_has_format_2() -> None:
     for manifest in (SALVAGED, SALVAGED._replace(salvage=Salvaged((), (), ()))):
         decoded = decode_manifest(manifest.encode(), "file")
@@ -69,8 +79,8 @@ def test_retention_neither_deletes_nor_counts_a_salvage(tmp_path: Path) -> None:
         {"places": (1, 2)},
         {"places": ()},
         {"made_ms": 2**62},
-        {"map_time_ms": 2**64},
-        {"halt": float("inf")},
+        {"cluster_time_ms": 2**64},
+        {"write_barrier": float("inf")},
         {"cluster_id": "\udc80"},
     ],
 )

@@ -51,12 +51,12 @@ COMMANDS = """\
 5 GROUP 111 TRIM shard prefix cluster_ms
 2 GROUP 62 REAP shard owner
 0 GROUP 32 CONFIG encoded_map
-0 GROUP 33 MAP_TIME map_time_ms
+0 GROUP 33 MAP_TIME cluster_time_ms
 0 GROUP 34 IMPORT_START shard config_num attempt source_gid list_id
 0 GROUP 35 IMPORT_CHUNK shard config_num attempt list_id chunk rows cursor source_index
 0 GROUP 36 IMPORT_ASK shard config_num attempt list_id
 0 GROUP 37 IMPORT_INSTALL? shard config_num attempt list_id chunk rows revision last_delete_revision \
-min_timestamp_ms map_time_ms clock_ms
+min_timestamp_ms cluster_time_ms clock_ms
 0 GROUP 38 IMPORT_DROP shard config_num attempt list_id
 0 GROUP 39 IMPORT_RELEASED shard config_num
 0 GROUP 40 EXPORT_LIST shard to_gid config_num attempt
@@ -66,7 +66,7 @@ min_timestamp_ms map_time_ms clock_ms
 0 GROUP 44 SERVE_AGAIN leave_num
 0 GROUP 45 PURGE shard rows_max
 1 GROUP 46 LOCATED controllers groups
-1 GROUP 47 CONFIG_LOST encoded_map map_time_ms gids shards kept
+1 GROUP 47 CONFIG_LOST encoded_map cluster_time_ms gids shards kept
 0 GROUP 48 TXN_COMMIT txid parts
 0 GROUP 49 TXN_PREPARE txid coordinator term parts
 0 GROUP 50 TXN_DECIDE txid commit shards
@@ -97,7 +97,7 @@ min_timestamp_ms map_time_ms clock_ms
 1 CONTROLLER 76 RESTORE_BEGIN … backup_id floor_ms
 1 CONTROLLER 77 RESTORE_MARK … restore mark
 1 CONTROLLER 78 RESTORE_END … restore is_complete
-1 CONTROLLER 79 BACKED_UP … map_time_ms
+1 CONTROLLER 79 BACKED_UP … cluster_time_ms
 2 CONTROLLER 96 INIT_CLOSED cluster_id shards
 2 CONTROLLER 97 SECRET … name credential keeps_old
 2 CONTROLLER 98 ALLOW … name permissions prefix
@@ -108,7 +108,7 @@ min_timestamp_ms map_time_ms clock_ms
 3 CONTROLLER 103 PLACE revision config_num change
 4 CONTROLLER 104 PERMIT revision change
 5 CONTROLLER 105 CORRECT_JOIN … groups config_num reached
-0 COORDINATOR 33 MAP_TIME map_time_ms
+0 COORDINATOR 33 MAP_TIME cluster_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
 2 COORDINATOR 61 USERS base_num num mode revoked_num rows names
 0 COORDINATOR 80 BEGIN txid digest shards
@@ -149,8 +149,8 @@ protocol.node_records.Change reason policy nodes groups assignments dropped_node
 dropped_groups dropped_assignments
 protocol.node_records.Decision revision time_ms reason
 machines.nodes.book._Head revision policy decisions
-daemons.node.directory.Recorded assignment store verdict
-daemons.node.directory.NodeFile version id address cluster_id shards revision state controllers nodes replicas
+node.directory.Recorded assignment store verdict
+node.directory.NodeFile version id address cluster_id shards revision state controllers nodes replicas
 """
 """The records of level 3 that are stored by position, with their fields or values."""
 
@@ -190,7 +190,7 @@ def test_stored_records_keep_their_fields(line: str) -> None:
 
 
 def value_of(constant: str) -> Any:
-    """`machines.group.locks.LOCK_MS`, or `raft.entry.EntryKind.TICK`."""
+    """`machines.shardkv.transactions.locks.LOCK_MS`, or `raft.entry.EntryKind.TICK`."""
     return pkgutil.resolve_name(f"raftkv.{constant}")
 
 
@@ -222,7 +222,7 @@ def test_no_limit_is_without_a_cluster_version() -> None:
 
 
 def formats_in_use() -> Iterator[str]:
-    for name in ("rows", "sessions", "group.locks", "group.journal_rows", "coordinator"):
+    for name in ("rows", "sessions", "shardkv.transactions.locks", "shardkv.changes.journal_rows", "coordinator"):
         module = importlib.import_module(f"raftkv.machines.{name}")
         for constant, value in vars(module).items():
             is_format = constant.endswith(("_KEY", "_PREFIX", "_FORMAT")) or constant.startswith(

@@ -96,7 +96,7 @@ def test_the_shard_map() -> None:
     names = re.findall(r"The result is `\[(map, .+?), …\]`", TEXT)[0].split(", ")
     fields = ConfigReply._fields
     assert [names.index(name) for name in ("map", "cluster_time_ms", "controllers")] == [
-        fields.index(name) for name in ("encoded_map", "map_time_ms", "controllers")
+        fields.index(name) for name in ("encoded_map", "cluster_time_ms", "controllers")
     ]
     assert block("Fetching the shard map").startswith("[config_num, [gid of shard 0, gid of shard 1, …], [[gid, [addr")
     assert msgpack.unpackb(ShardMap(4, (7, 7), {7: ("a:1",)}).encode()) == [4, [7, 7], [[7, ["a:1"]]]]

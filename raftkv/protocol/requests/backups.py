@@ -42,6 +42,7 @@ class BackupRequest(Request):
 class SetWriteBarrier(BackupRequest, tag=1):
     """Set the barrier. Reply: [0, whether this barrier holds]."""
 
+    label = "backup_halt"
     is_audited = True
 
 

@@ -11,7 +11,7 @@ DOWN_S = (0.0, 0.05, 0.6, 1.5)
 
 
 @lasting(an_instant)
-def during_write_barrier(nemesis: Nemesis) -> Undo | None:
+def during_halt(nemesis: Nemesis) -> Undo | None:
     """When a group is next halted, its leader, another replica or all of them die or hang."""
     rng, group = nemesis.rng, nemesis.some_group()
 

@@ -11,7 +11,7 @@ import os
 import subprocess
 import zlib
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -214,8 +214,29 @@ def load(data_dir: Path) -> LocalState | None:
 
 
 def save(data_dir: Path, state: LocalState) -> None:
-    """Replace the state file atomically."""
-    write_json(data_dir / STATE_FILE, {"format": STATE_FORMAT, **asdict(state)})
+    """Replace the state file atomically. Its keys are a stored format, so they are spelled out."""
+    processes = [
+        {
+            "role": process.role,
+            "gid": process.gid,
+            "id": process.id,
+            "addr": process.addr,
+            "pid": process.pid,
+            "metrics": process.metrics,
+            "redis": process.redis,
+        }
+        for process in state.processes
+    ]
+    content = {
+        "format": STATE_FORMAT,
+        "groups": state.groups,
+        "replicas": state.replicas,
+        "shards": state.shards,
+        "base_port": state.base_port,
+        "processes": processes,
+        "coordinators": state.coordinators,
+    }
+    write_json(data_dir / STATE_FILE, content)
 
 
 def write_json(path: Path, value: dict[str, Any]) -> None:

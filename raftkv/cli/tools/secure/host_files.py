@@ -40,7 +40,7 @@ class HostFile(NamedTuple):
     files: dict[str, str]
 
     def encode(self) -> bytes:
-        body = json.dumps(self._asdict()).encode()
+        body = json.dumps({"address": self.address, "join": self.join, "files": self.files}).encode()
         return b"%s %s\n%s\n" % (MAGIC + FORMAT, _digest(body), body)
 
     @classmethod

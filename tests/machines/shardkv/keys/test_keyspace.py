@@ -34,7 +34,7 @@ SOURCE = Path(raftkv.__file__).parent
 ROW_NAMES = {"value_prefix", "KIND_VALUE", "VALUE_HEADER", "VALUE_HEADER_BYTES", "pack_value", "unpack_value"}
 COUNTERS = {"revision", "last_delete_revision", "delete_traces"}
 KIND_AT = len(shard_prefix(0, Incarnation(0, 0)))
-WHOLE_SHARDS = {"imports._write", "shards.leave"}
+WHOLE_SHARDS = {"migration.imports._write", "shards.leave"}
 
 
 def names_in(source: str) -> set[str]:
@@ -82,9 +82,8 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
             frame: Any = sys._getframe(2)
             while frame.f_globals["__name__"] == Keyspace.__module__ and frame.f_code.co_name.startswith("_"):
                 frame = frame.f_back
-            writers.add(
-                f"{frame.f_globals['__name__'].removeprefix('raftkv.machines.shardkv.')}.{frame.f_code.co_name}"
-            )
+            module = frame.f_globals["__name__"].removeprefix("raftkv.machines.shardkv.")
+            writers.add(f"{module}.{frame.f_code.co_name}")
 
     class Recording(Overlay):
         def put(self, key: bytes, value: bytes) -> None:
@@ -169,7 +168,7 @@ def test_only_the_keyspace_writes_value_rows(monkeypatch: pytest.MonkeyPatch) ->
         "fill",
         "cancel_restore",
     )
-    assert value_row_writers(monkeypatch) == {f"keyspace.{change}" for change in changes} | WHOLE_SHARDS
+    assert value_row_writers(monkeypatch) == {f"keys.keyspace.{change}" for change in changes} | WHOLE_SHARDS
 
 
 @interpreted
