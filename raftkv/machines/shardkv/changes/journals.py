@@ -1,7 +1,23 @@
 """Journals: for each retained prefix, a shard records what every change has replaced, atomically with the change.
 
-An undo must never revert only part of a transaction, so a client has to know when a journal may lack one. There are
-two ways to lose a part, and each has a rule (docs/decisions/0059-undo.md):
+To undo the changes of the last hour, a client needs the values that they replaced. It must also never revert only part
+of a transaction. But each shard keeps its own journal, and applies its part of a transaction at its own time. So the
+client has to know when a journal may lack a part.
+
+For example, `bank/a` is 100 in shard 1, and `bank/b` is 50 in shard 2. A transaction that moves 10 from one to the
+other has voted in both shards when an operator retains the prefix `bank/`:
+
+    shard 1                                  shard 2
+    commit: a = 90, without a record         `Retain` creates the rule
+    `Retain` creates the rule                commit: b = 60, with the record "b was 50"
+    `Retain` confirms the rule               `Retain` confirms the rule
+
+Reverting that record alone would destroy 10. The second round prevents this: a confirmation sets the rule's *floor*,
+the earliest point to which an undo can return, and the record is below it. If shard 2 had applied the commit after the
+confirmation, the record would still count as below the floor, because the vote came first. The next transfer votes
+when both shards have the rule, so both record it, and it can be undone until a `Trim` deletes one of its records.
+
+There are thus two ways to lose a part, and each has a rule (docs/decisions/0059-undo.md):
 
 - It was applied before its shard had the rule. So a client first starts the journal in all shards, and then *confirms*
   it in all. A transaction that votes after a confirmation is recorded everywhere. The others are below the floor.

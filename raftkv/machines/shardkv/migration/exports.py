@@ -1,19 +1,35 @@
 """The source side of a shard migration: the commands and reads that hand a shard to the destination group.
 
+Copying a large shard takes minutes, and clients can't wait that long. So the source keeps serving the shard during the
+copy, records which keys change meanwhile, and freezes the shard only while the destination fetches the last of those.
+
     Serving ── ExportList ──> Serving, with a change list ── FreezeShard ──> Exporting ── ExportRelease ──> Absent
 
-1. `ExportList` starts a *change list*. From that entry on, the list records every changed key of the shard with the
-   index of the entry that changed it, including deletes and rows of all kinds. A destination that has copied the rows
-   from a state at or after that entry can therefore fetch all later changes.
-2. `FreezeShard`, the handoff request, freezes the shard. If the list is lost, it is rejected and freezes nothing.
-3. The source keeps the frozen shard until the destination has stored it durably and confirms with `ExportRelease`.
+For example, configuration 5 assigns shard 3, with the keys `a` and `b`, to group 2. The source's log then reads:
 
-The source checks a destination's command against the ownership history when it applies the command. In the latest
-configuration that the source has logged, the destination must be the shard's last owner, and must have been assigned
-the shard by exactly the configuration that the command specifies. A shard that was frozen for one group therefore can't
-be frozen for another, and a `FreezeShard` that was once rejected as superseded is never granted.
+    entry 100   `ExportList` starts a *change list* with the ID 100. Group 2 copies both keys (`pull`).
+    entry 120   A client overwrites `a`. The list records that `a` changed at 120.
+                Group 2 requests the changes since 100 (`changes`), and gets the current row of `a`.
+    entry 130   A client deletes `b`. The list records that `b` changed at 130.
+    entry 140   `FreezeShard`, the handoff request, freezes the shard. Group 2 requests the changes since 120, learns
+                that `b` is deleted, and begins to serve the shard.
+    entry 150   `ExportRelease` deletes the source's copy.
 
-A configuration alone must never freeze a shard. A frozen shard must never be dropped without the destination's release.
+If the source had logged a configuration 6 that assigns the shard to group 4 before entry 140, it would have dropped the
+list, rejected the `FreezeShard` as superseded, and continued to serve the shard.
+
+The rules:
+
+- From `ExportList` on, the list records every changed key of the shard with the index of the entry that changed it,
+  including deletes and rows of all kinds. A destination that has copied the rows from a state at or after the
+  `ExportList` can therefore fetch all later changes.
+- If the list is lost, `FreezeShard` is rejected and freezes nothing. A configuration alone must never freeze a shard.
+- The source keeps the frozen shard until the destination has stored it durably and confirms with `ExportRelease`. A
+  frozen shard must never be dropped without that release.
+- The source checks a destination's command against the ownership history when it applies the command. In the latest
+  configuration that the source has logged, the destination must be the shard's last owner, and must have been assigned
+  the shard by exactly the configuration that the command specifies. A shard that was frozen for one group therefore
+  can't be frozen for another, and a `FreezeShard` that was once rejected as superseded is never granted.
 """
 
 from __future__ import annotations

@@ -1,19 +1,35 @@
 """The transaction participant in a shard group: votes, decisions, single-group commits, explicit locks and outcomes.
 
-A vote checks each shard when its command is applied: the group must serve the shard, the keys must still have the
-versions that were read, the scanned ranges must have no new keys, and no other transaction may have locked any. Each
-shard stores how a transaction ended as its *outcome*, which migrates with the shard. A txid that has an outcome never
-acquires a lock again.
+A transaction must take effect in all its shards or in none, although they may belong to groups with separate logs, and
+any leader may crash halfway. So each shard first *votes*. A yes stores the transaction's writes and locks its keys, so
+that the shard can still commit it whatever happens later.
 
-A cross-group transaction follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
+For example, a client moves money from `a` in shard 1 to `b` in shard 2, which belong to different groups:
 
-- `TxnPrepare`: the coordinators' log decides.
-- `TxnVote`, from cluster version 2: the transaction is committed if all its shards have voted yes, and aborted if one
-  has a tombstone. The leader that requested a vote may withdraw it until that leader concludes that the transaction is
-  committed. Any other observer must therefore *seal* a vote before relying on it.
+1. The coordinators' leader sends each group a `TxnVote` that lists both shards. Both keys are unchanged, so both shards
+   vote yes. The transaction is now committed, although no log says so. The leader replies to the client, and crashes.
+2. The next leader finds the transaction with `TxnResolve`, and sends a `TxnProbe` to both shards. Each *seals* its yes,
+   so that the old leader can no longer withdraw it, and answers VOTED.
+3. The leader sends `TxnDecide`. Each shard applies its write, releases the lock, and stores the *outcome*, "committed".
 
-Outcomes are eventually garbage-collected. If a txid is older than the horizon and has no outcome, it is unknown whether
-or how its transaction ended, and its commands are rejected as `Expired`.
+Suppose instead that the leader had crashed before its `TxnVote` reached shard 2. The probe then stores the outcome
+"aborted" there, a *tombstone*, and the new leader releases the lock in shard 1 with `TxnAbort`. If the delayed
+`TxnVote` arrives after all, it finds the tombstone and is refused, so it can't commit the transaction.
+
+The rules:
+
+- A vote checks each shard when its command is applied: the group must serve the shard, the keys must still have the
+  versions that were read, the scanned ranges must have no new keys, and no other transaction may have locked any.
+  Within one group, `TxnCommit` makes the same checks and commits in a single command.
+- Each shard stores how a transaction ended as its outcome, which migrates with the shard. A txid that has an outcome
+  never acquires a lock again.
+- A cross-group transaction follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md). With
+  `TxnPrepare`, the coordinators' log decides. With `TxnVote`, from cluster version 2, the transaction is committed if
+  all its shards have voted yes, and aborted if one has a tombstone.
+- The leader that requested a `TxnVote` may withdraw it until that leader concludes that the transaction is committed.
+  Any other observer must therefore seal a vote before relying on it.
+- Outcomes are eventually garbage-collected. If a txid is older than the horizon and has no outcome, it is unknown
+  whether or how its transaction ended, and its commands are rejected as `Expired`.
 """
 
 from __future__ import annotations
