@@ -35,6 +35,6 @@ Files:
     scratch     temporary directories that do not outlive the process
     errors      the exceptions
 
-`raftkv/raft/write_barrier.py` defines the write barrier ("halt"), and `raftkv/machines/shardkv/restores.py` the steps
+`raftkv/raft/write_barrier.py` defines the write barrier, and `raftkv/machines/shardkv/restores.py` the steps
 of a restore.
 """

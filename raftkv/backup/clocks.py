@@ -21,7 +21,7 @@ from raftkv.protocol.replies.status import HealthReply
 from raftkv.protocol.runtime.wall_clock import wall_clock
 
 GAP_MS = 1 << 30
-"""How far the restored cluster's map time is above the backup's, at least. Its versions are 2^40 above by that."""
+"""How far cluster time after a restore is above the backup's, at least. Its versions are 2^40 above by that."""
 SKEW_MS_MAX = 1_000
 """A backup may be dated this far in the future: the clocks of two clusters never agree exactly."""
 ASKED_AT_ONCE = 64
@@ -82,11 +82,11 @@ def dated_after(manifest: Manifest, earlier: Iterable[Manifest]) -> Manifest:
 
 
 def floor_of(manifest: Manifest, now_ms: int) -> int:
-    """Return the map time at which a cluster opens that is restored at Unix time `now_ms`.
+    """Return the cluster time at which a cluster opens that is restored at Unix time `now_ms`.
 
     The cluster that was backed up may have gone on, and so may one that was restored from the same backup before.
-    Neither can be asked. But their map time is no faster than the time of day, so the backup's age leads above both.
-    The second GAP_MS is for a clock by which the backup has yet to be made.
+    Neither can be asked. But their cluster time is no faster than the time of day, so the backup's age leads above
+    both. The second GAP_MS is for a clock by which the backup has yet to be made.
     """
     return manifest.cluster_time_ms + GAP_MS + max(0, GAP_MS + now_ms - manifest.taken_ms)
 

@@ -1,8 +1,9 @@
 """Takes a consistent snapshot of the cluster: under a write barrier on all groups, one replica of each checkpoints.
 
-No group changes between the last HALT response and the first GO_ON, so the checkpoints are consistent without relying
-on clocks. The snapshot is valid only if every GO_ON finds its barrier still in place; otherwise it is retried after a
-backoff that lets applications run. The controllers get a barrier too, so that no group joins, but aren't copied.
+No group changes between the last `SetWriteBarrier` response and the first `BackupGoOn`, so the checkpoints are
+consistent without relying on clocks. The snapshot is valid only if every `BackupGoOn` finds its barrier still in place;
+otherwise it is retried after a backoff that lets applications run. The controllers get a barrier too, so that no group
+joins, but aren't copied.
 
 A coordinator group that is down is left out, unless its log decides a transaction that a copy has prepared.
 """
@@ -66,7 +67,7 @@ class Copy(NamedTuple):
 
 
 class Instant(NamedTuple):
-    """The cluster at one instant: the copies of all groups. No group was halted for longer than `halted_s`."""
+    """The cluster at one instant: the copies of all groups. No write barrier held longer than `write_barrier_s`."""
 
     manifest: Manifest
     copies: tuple[Copy, ...]
@@ -137,7 +138,7 @@ class _Attempt:
         self._leaders: dict[Group, str] = {}
         self._copiers: dict[Group, str] = {}
         self._at_write_barrier: list[str] = []
-        """The leaders that have been asked to halt."""
+        """The leaders that have been asked to set the write barrier."""
         self._barrier_set_at_s: float | None = None
         self._number = 0
         self.write_barrier_s = 0.0
@@ -210,7 +211,7 @@ class _Attempt:
         return views
 
     async def _set_write_barriers(self, controllers: Group, others: Sequence[Group]) -> ConfigReply:
-        """Halt the controllers, so that the list of the groups can't change, and then all others at once.
+        """Set the controllers' write barrier, so that the list of groups can't change, and then all others at once.
 
         The shard map is read meanwhile, because every round trip here counts against the controllers' barrier.
         """
@@ -244,7 +245,7 @@ class _Attempt:
             raise Unavailable(f"another backup holds the write barrier of {group}")
 
     async def _go_on(self) -> bool:
-        """Let all groups go on. Return whether all were halted until then."""
+        """Lift all write barriers. Return whether all have held until then."""
         answers = await self._client.tell(self._at_write_barrier[::-1], BackupGoOn(self._number))
         if self._barrier_set_at_s is not None:
             self.write_barrier_s = self._loop.time() - self._barrier_set_at_s

@@ -54,15 +54,15 @@ class Salvaged(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """One backup: the cluster during halt number `halt`, at `map_time_ms`.
+    """One backup: the cluster during the write barrier with the number `write_barrier`, at `cluster_time_ms`.
 
     `made_ms` is that moment in Unix time, by the daemons' clocks; up to 0.6.0, by that of the machine that made the
     backup. If it was moved to follow an earlier backup's, `clock_ms` is what the clocks showed. `places` says for each
     shard which group's copy has it; 0 if no group has ever had the shard. `number` counts the backups in a directory,
     and is 0 in a stream.
 
-    If `salvage` is set, the copies are from different moments, `halt` and `number` are 0, and the times are those of
-    the latest copy. `lags_ms` then says how much earlier each of the `groups` stopped.
+    If `salvage` is set, the copies are from different moments, `write_barrier` and `number` are 0, and the times are
+    those of the latest copy. `lags_ms` then says how much earlier each of the `groups` stopped.
 
     `required_tls` says that authentication wasn't on, but that the cluster's listeners beyond loopback admitted only
     clients with a certificate or a login. Neither 0.6.0 nor a salvage knows that.

@@ -39,7 +39,7 @@ USERS_AT_ONCE = 64
 
 
 class BackupClient(Controllers):
-    """A client of the controllers that can also halt, copy and fill the groups."""
+    """A client of the controllers that can also set write barriers, and copy and fill the groups."""
 
     answer_s = ANSWER_SHARE * PAUSE_S_MIN
     """How long a daemon may take to answer during a write barrier."""
@@ -59,7 +59,7 @@ class BackupClient(Controllers):
         return self._cluster.timeout_s
 
     def number_above(self, number: int) -> int:
-        """Return the number for a halt. It is random, so that two backups that begin together have different ones."""
+        """Return a write barrier's number. It is random, so that concurrent backups get different ones."""
         return number + self._cluster.rng.randint(1, NUMBER_STEP_MAX)
 
     async def standing(self) -> ConfigReply:
@@ -93,7 +93,7 @@ class BackupClient(Controllers):
         return await gather_ordered(map(one, addresses), len(addresses))
 
     async def backed_up(self, cluster_time_ms: int) -> None:
-        """Tell the controllers that the backup of this map time is complete."""
+        """Tell the controllers that the backup of this cluster time is complete."""
         await self._change("backup completion record", RecordBackup(*NO_SESSION, cluster_time_ms))
 
     async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
@@ -105,7 +105,7 @@ class BackupClient(Controllers):
     async def end_restore(self, number: int, *, is_complete: bool) -> bool:
         """Complete or cancel a restore, unless it is over. Return whether it is complete."""
         name, end = "end of the restore", RestoreEnd(*NO_SESSION, number, is_complete)
-        with suppress(OutcomeUnknown):  # map time jumps with it, so an attempt that is sent again has expired
+        with suppress(OutcomeUnknown):  # cluster time jumps with it, so an attempt that is sent again has expired
             return number == await self._change(name, end)
         return number == await self._change(name, end)
 

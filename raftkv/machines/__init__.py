@@ -2,8 +2,8 @@
 
 The three state machines:
 
-    kv             a shard group: connects the modules of group/, and dispatches commands
-    controller     the controllers: the numbered configurations; control/ has their other state
+    shardkv/       a shard group: its keys, transactions and migrations
+    controller/    the controllers: the numbered configurations, and the other state of the whole cluster
     coordinator    the coordinators: the records of cross-group transactions
     nodes/         the controllers' node table, and the planner that places and repairs replicas
 
@@ -14,7 +14,7 @@ What they share:
     users          the user table, and the groups' copies of it
     addresses      a group's stored addresses of the controllers and of other groups
     sweeps         garbage collection of old transaction outcomes and records
-    leveled        enables commands by cluster version
+    versioned      enables commands by cluster version
 
 Commands and formats:
 

@@ -93,7 +93,7 @@ Rule = Callable[[Any, int, int], Result | None]
 def refuse(command: Command, shards: int, cluster_version: int) -> Result | None:
     """Return the refusal of a decoded command that breaks a rule; None if it is valid.
 
-    `shards` is the cluster's number of shards, 0 if it isn't known yet. `level` is the group's cluster version.
+    `shards` is the cluster's number of shards, 0 if it isn't known yet. `cluster_version` is the group's.
     """
     kind = type(command)
     if kind is Put:  # compiled code calls a rule faster by name than through the table

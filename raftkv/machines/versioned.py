@@ -1,9 +1,9 @@
-"""The base of all state machines: decides which commands a group executes at its cluster version (`level` in the code).
+"""The base of all state machines: decides which commands a group executes at its cluster version.
 
 The cluster version defines what all replicas of a group support, whichever release each runs
-(docs/internals/cluster-versions.md). It is replicated state: the runtime reads it from the log's `LEVEL` entries and
-passes it to the machine. A command that requires a higher version is rejected before it enters the log. If the log
-contains such a command anyway:
+(docs/internals/cluster-versions.md). It is replicated state: the runtime reads it from the log's `CLUSTER_VERSION`
+entries and passes it to the machine. A command that requires a higher version is rejected before it enters the log. If
+the log contains such a command anyway:
 
 - a replica that knows the command rejects it, without any effect;
 - a replica that doesn't know it stops before applying any part of the entry. At cluster version 0 it rejects the

@@ -21,7 +21,7 @@ Messages:
     error_texts       the error texts that daemons match in each other's replies
     limits            all protocol limits, each with its reason
     timeouts          the deadlines that follow the election timeout
-    levels            the cluster versions that this release supports
+    cluster_versions  the cluster versions that this release supports
 
 Times that users write:
 

@@ -1,7 +1,7 @@
-"""The cluster versions (`level` in code) that this release supports: what replicas may write, send and store.
+"""The cluster versions that this release supports: what replicas may write, send and store.
 
-A `LEVEL` log entry raises a group's version once all its replicas support the new one. `machines/commands/` and
-`machines/formats.py` define the version that each command, limit and format requires.
+A `CLUSTER_VERSION` log entry raises a group's version once all its replicas support the new one. `machines/commands/`
+and `machines/formats.py` define the version that each command, limit and format requires.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from raftkv.raft.cluster_version import ClusterVersion
 
 
 class Release(NamedTuple):
-    """One release of raftkv, and the levels that it knows.
+    """One release of raftkv, and the cluster versions that it knows.
 
-    `first` has an item for each of these levels, from 0 on: the name of the first release that knew it. `lowest` is the
-    number of its `floor`.
+    `first` has an item for each of these versions, from 0 on: the name of the first release that knew it. `lowest` is
+    the number of its `floor`.
     """
 
     name: str
@@ -25,16 +25,16 @@ class Release(NamedTuple):
 
     @property
     def floor(self) -> ClusterVersion:
-        """The lowest level at which the release serves. It refuses daemons that don't support that level."""
+        """The lowest cluster version at which the release serves. It refuses daemons that don't support it."""
         return self.cluster_version(self.lowest)
 
     @property
     def highest(self) -> int:
-        """The number of the highest level that the release knows."""
+        """The number of the highest cluster version that the release knows."""
         return len(self.first) - 1
 
     def cluster_version(self, number: int) -> ClusterVersion:
-        """Return the level `number`, which the release must know."""
+        """Return cluster version `number`, which the release must know."""
         return ClusterVersion(number, self.first[number])
 
 
@@ -42,7 +42,7 @@ PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.
 """The release of this program. Its cluster versions are frozen at its release (docs/internals/cluster-versions.md)."""
 
 GROUND: Final[ClusterVersion] = PRESENT.cluster_version(0)
-"""The version of a group whose log has no LEVEL entry."""
+"""The version of a group whose log has no `CLUSTER_VERSION` entry."""
 
 FLOOR: Final[ClusterVersion] = PRESENT.floor
 
@@ -86,9 +86,9 @@ DELETED_GROUPS_VERSION: Final = 4
 
 
 def too_old(who: str, release: str, needed: ClusterVersion) -> str:
-    """Return, in words, that the release of the daemon `who` is too old for the level `needed`.
+    """Return, in words, that the release of the daemon `who` is too old for cluster version `needed`.
 
-    Such a daemon can't join a group at that level, and keeps its own group from going there.
+    Such a daemon can't join a group at that version, and keeps its own group from going there.
     """
     return f"{who} runs release {release}, and {needed} needs release {needed.release} or a later one"
 

@@ -15,7 +15,8 @@ PROTOCOL_VERSION = 1
 KEY_BYTES_MAX: Final = 8 * 1024
 VALUE_BYTES_MAX: Final = 1024 * 1024
 """The longest key, and the longest value. The state machine refuses longer ones when it applies an entry. So both
-limits must be the same in all replicas, and other limits need a new level (docs/internals/cluster-versions.md)."""
+limits must be the same in all replicas, and other limits need a new cluster version
+(docs/internals/cluster-versions.md)."""
 
 TXN_BYTES_MAX = 8 * 1024 * 1024
 """The keys and values of one transaction. It is sent in one frame, and each group has its part in one log entry."""
@@ -40,7 +41,7 @@ NUMBER_MAX: Final = 2**62
 """The greatest term, index, byte count or time. Something can be added to it, and the sum still fits in 64 bits."""
 
 REPLICA_MAX = 2**16 - 1
-"""The greatest place of a replica in its group, which is its daemon's --id."""
+"""The highest replica ID in a group, which is a daemon's --id."""
 STORE_NUMBER_MAX: Final = 2**31 - 1
 """The greatest number that a group gives to a store, by which Raft knows the replica."""
 GID_MAX = 2**31 - 1

@@ -1,7 +1,7 @@
 """Message formats: handshakes, requests, replies and Raft messages. Each message is one array in one frame.
 
     [1, version, cluster_id, role, gid, replica, store_id, purpose, formed, stores, peers,
-        level, highest level known, release, number, address, boot, membership, meant,       Hello
+        cluster version, highest known, release, number, address, boot, membership, meant,   Hello
         breaks leases, credentials, request]  the last three are optional
     [2, … the same fields, for the acceptor]                                                 HelloReply
     [3, error code, fields]                   Refused: instead of a HelloReply, or before closing
@@ -97,11 +97,11 @@ class Hello:
     if the connection is for Raft messages, and "client" if it is for requests. `peers` are the replica ids with which
     the daemon was started. With `formed` the daemon knows its group's membership.
 
-    `level` is that of the group, and `highest` the highest level that the daemon's `release` knows. `number` is the one
-    by which Raft knows the daemon, or -1 while it belongs to no group; `replica` is its place. `address` is where
-    others reach it, and `boot` a random id of its process. To its peers it also tells the latest committed `membership`
-    that it knows, and the id of the store that is `meant`, since another one may be at that address. A client may
-    leave out all that are named in this paragraph.
+    `cluster_version` is that of the group, and `highest` the highest that the daemon's `release` knows. `number` is the
+    one by which Raft knows the daemon, or -1 while it belongs to no group; `replica` is its replica ID. `address` is
+    where others reach it, and `boot` a random id of its process. To its peers it also tells the latest committed
+    `membership` that it knows, and the id of the store that is `meant`, since another one may be at that address. A
+    client may leave out all that are named in this paragraph.
 
     A replica says that it `breaks_leases` if its election timeout is shorter than a lease needs. The field is sent only
     if it is true.

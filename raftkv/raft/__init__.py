@@ -22,7 +22,9 @@ returns a Commit.
     snapshots.py    chunked snapshot transfer, both sides
     catch_up.py     entries read from the leader's disk for a follower after a snapshot
     transfer.py     leadership transfer
-    log.py, progress.py, quorum.py, config.py, errors.py, entry.py, level.py, halt.py, membership.py, messages.py:
+    cluster_version.py, write_barrier.py:
+                    the values that entries set for upgrades and for backups
+    log.py, progress.py, quorum.py, config.py, errors.py, entry.py, membership.py, messages.py:
                     supporting values and data structures
     invariants.py   invariant checks after every step, for tests and the simulator
 

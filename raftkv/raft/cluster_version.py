@@ -1,7 +1,7 @@
 """A group's cluster version (`ClusterVersion`): the commands, limits and formats that all its replicas support.
 
-`LEVEL` entries raise it. A command would be unsafe: a release that predates cluster versions skips unknown commands,
-but rejects an entry of an unknown kind.
+`CLUSTER_VERSION` entries raise it. A command would be unsafe: a release that predates cluster versions skips unknown
+commands, but rejects an entry of an unknown kind.
 """
 
 from __future__ import annotations

@@ -197,11 +197,11 @@ class Raft:
         return self._at(now_ms).changes.propose(change)
 
     def admit(self, store: bytes, replica_id: int, address: str, now_ms: int) -> Entry:
-        """Start adding a store as replica ID `place`, or replacing the member with that ID. See `Plans.admit`."""
+        """Start adding a store as `replica_id`, or replacing the member with that ID. See `Plans.admit`."""
         return self._at(now_ms).plans.admit(store, replica_id, address)
 
     def dismiss(self, replica_id: int, now_ms: int) -> Entry:
-        """Remove replica ID `place`, or cancel its replacement. See `Plans.dismiss`."""
+        """Remove `replica_id`, or cancel its replacement. See `Plans.dismiss`."""
         return self._at(now_ms).plans.dismiss(replica_id)
 
     def persisted(self, seq: int) -> None:

@@ -1,6 +1,6 @@
 """A group's membership: voters, learners, and each member's store and address.
 
-A member is identified by its *store ID* (generated randomly with its data directory), not its replica ID (`place`): a
+A member is identified by its *store ID* (generated randomly with its data directory), not its replica ID: a
 wiped directory is a different store and not a voter. So Raft identifies each store by a member ID (`number`) that the
 group never reuses. Initial members use their replica IDs as member IDs; stores added later get consecutive ones from
 `FIRST_GIVEN`.
@@ -19,7 +19,7 @@ NOBODY = -1
 
 
 class Seat(NamedTuple):
-    """A member's ID (`replica`), its replica ID (`place`, the 2 in 1/2) and its address."""
+    """A member's ID (`replica`), its replica ID (the 2 in 1/2) and its address."""
 
     replica: int
     replica_id: int
@@ -84,7 +84,7 @@ class Membership:
         return replica if seat is None else seat.replica_id
 
     def at(self, replica_id: int) -> tuple[int, ...]:
-        """Return the members with replica ID `place`. During a replacement there are two, the older one first."""
+        """Return the members with `replica_id`. During a replacement there are two, the older one first."""
         return tuple(member for member in self.members if self.replica_id_of(member) == replica_id)
 
     def is_removed(self, replica: int) -> bool:
@@ -97,7 +97,7 @@ class Membership:
     def encode(self) -> bytes:
         """A msgpack array: [voters, learners, [[replica, store ID], …]].
 
-        From cluster version 1 on, [[replica, place, address], …], `given` and `plan` follow if any is set.
+        From cluster version 1 on, [[replica, replica_id, address], …], `given` and `plan` follow if any is set.
         """
         fields: list[object] = [self.voters, self.learners, self.stores]
         if self.seats or self.plan is not None or self.given >= FIRST_GIVEN:

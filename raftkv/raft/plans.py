@@ -37,7 +37,7 @@ class Plans:
     # ---- operator requests
 
     def admit(self, store: bytes, replica_id: int, address: str) -> Entry:
-        """Start adding the store at `address` as replica ID `place`, replacing any member with that ID.
+        """Start adding the store at `address` as `replica_id`, replacing any member with that ID.
 
         Raise NotLeader, Transferring or ChangeRefused.
         """
@@ -58,7 +58,7 @@ class Plans:
         return self.state.changes.propose(AddLearner(member_id, store, Seat(member_id, replica_id, address), plan))
 
     def dismiss(self, replica_id: int) -> Entry:
-        """Remove the member with replica ID `place`. During a replacement, remove the new member and keep the old one.
+        """Remove the member with `replica_id`. During a replacement, remove the new member and keep the old one.
 
         Raise the errors of `admit`. A leader doesn't remove itself: it starts a transfer and raises Transferring.
         """

@@ -1,8 +1,8 @@
 """The write barrier (`WriteBarrier`): briefly pauses a group, so that a backup is a consistent snapshot of all groups.
 
-A `HALT` entry sets or releases the barrier. While it is set, no entry changes the state machine: no command takes
-effect, and group time stops, so no key expires. Barriers have unique, increasing numbers. A barrier that lasts too long
-is released automatically; a client that then tries to release it is told that it has already ended.
+A `WRITE_BARRIER` entry sets or releases the barrier. While it is set, no entry changes the state machine: no command
+takes effect, and group time stops, so no key expires. Barriers have unique, increasing numbers. A barrier that lasts
+too long is released automatically; a client that then tries to release it is told that it has already ended.
 """
 
 from __future__ import annotations

@@ -183,8 +183,8 @@ class Cluster:
         self._cuts = CutInvariant()
         self.upgrading = False
         self.upgrade_ordered = False
-        """Whether an operator has asked for the next release's level. A daemon of the present release may then end
-        itself, because it is too old."""
+        """Whether an operator has asked for the next release's cluster version. A daemon of the present release may
+        then exit, because it is too old."""
         self.coordinator_groups: list[Group] = []
         self._create_daemons(rng)
         self.recorder = Recorder(self.world, probes)

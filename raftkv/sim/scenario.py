@@ -412,6 +412,7 @@ def parse(document: dict[str, Any], name: str) -> Scenario:
 
 
 def _fill(default: T, values: dict[str, Any], where: str) -> T:
+    """Return `default` with these settings. A field's name is its key in scenario files, so it must not change."""
     fields = {item.name for item in dataclasses.fields(default)}  # type: ignore[arg-type]
     changes: dict[str, Any] = {}
     for key, value in values.items():

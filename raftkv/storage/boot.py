@@ -17,7 +17,7 @@ from raftkv.storage.wal.log import WalState
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """The last log entry whose effect the engine contains: its index, term and stamp (when its leader made it)."""
+    """The last log entry whose effect the engine contains: its index, term and timestamp (when its leader made it)."""
 
     index: int = 0
     term: int = 0

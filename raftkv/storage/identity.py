@@ -91,12 +91,11 @@ class Identity:
 
 
 def check_identity(directory: str, found: Identity, expected: Identity, release: Release = PRESENT) -> None:
-    """Check that the identity `found` in a directory is the daemon's own, at a level that `release` knows.
+    """Check that the identity `found` in a directory is the daemon's own, at a cluster version that `release` knows.
 
-    From level 1 on the log says who the peers are. Below, all replicas must have been started with the same ones.
+    From version 1 on the log says who the peers are. Below, all replicas must have been started with the same ones.
     An empty cluster id isn't known yet, and fits any. The store ids aren't compared, because only the directory has
-    one.
-    Raises ClusterVersionTooHigh, OtherReplica, PeersChanged, OtherCluster.
+    one. Raises ClusterVersionTooHigh, OtherReplica, PeersChanged, OtherCluster.
     """
     if found.cluster_version.number > release.highest:
         raise ClusterVersionTooHigh(directory, found.cluster_version, release.name)

@@ -107,9 +107,9 @@ class Store:
         """The membership at the log's start; None if this replica doesn't know that the group was ever formed."""
         self.entries: list[Entry] = log.entries
         self.cluster_version = read_cluster_version(directory, engine)
-        """The group's level (which commands and formats it may use) in the state that the engine contains."""
+        """The group's cluster version (which commands and formats it may use) in the state that the engine contains."""
         self.write_barrier = read_write_barrier(directory, engine)
-        """The group's last halt, and whether it lasts, in the state that the engine contains."""
+        """The group's last write barrier, and whether it lasts, in the state that the engine contains."""
         self._disk = disk
         self._directory = directory
         self._engine_factory = engine_factory
@@ -247,10 +247,10 @@ class Store:
         self._set_identity(wanted)
 
     def expect_cluster_version(self, cluster_version: ClusterVersion) -> None:
-        """Note durably in the directory that it may hold data of `level`: releases that don't know that will refuse it.
+        """Note durably that the directory may hold data of `cluster_version`, so that earlier releases refuse it.
 
-        Call this before anything of that level is written. Raises ClusterVersionTooHigh if this release doesn't know
-        the level itself, and DiskFailed.
+        Call this before anything of that version is written. Raises ClusterVersionTooHigh if this release doesn't know
+        the version itself, and DiskFailed.
         """
         if cluster_version.number > self.release.highest:
             raise ClusterVersionTooHigh(self._directory, cluster_version, self.release.name)
@@ -258,9 +258,9 @@ class Store:
             self._set_identity(replace(self.identity, cluster_version=cluster_version))
 
     def admitted(self, number: int, cluster_version: ClusterVersion) -> None:
-        """Note durably which number the group, which is at `level`, has given to this directory. Raises as above.
+        """Note durably which number the group, at `cluster_version`, has given to this directory. Raises as above.
 
-        A member that replays its log after a crash may name too low a level. But only groups from MEMBERS_VERSION on
+        A member that replays its log after a crash may name too low a version. But only groups from MEMBERS_VERSION on
         give numbers, and the identity has a place for one from there on.
         """
         if number >= FIRST_GIVEN and cluster_version.number < MEMBERS_VERSION:
@@ -295,7 +295,7 @@ class Store:
     ) -> None:
         """Add to `changes` the rows by which the engine will know that it contains the state after entry `index`.
 
-        Give `membership`, `level` or `halt` if the entry sets it.
+        Give `membership`, `cluster_version` or `write_barrier` if the entry sets it.
         """
         changes[APPLIED_KEY] = _APPLIED_ROW.pack(ROW_VERSION, index, term, timestamp_ms)
         if membership is not None:
@@ -472,7 +472,7 @@ class Store:
 
         Raises SnapshotDamaged if the snapshot can't be used; then nothing has changed. After any other error the
         process must end: after DiskFailed it isn't known which state the disk holds, and ClusterVersionTooHigh says
-        that this release doesn't know the snapshot's level.
+        that this release doesn't know the snapshot's cluster version.
         """
         async with self._receiving:
             await self._install(snapshot_id, index, term, membership, hard_state)

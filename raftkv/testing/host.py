@@ -194,7 +194,7 @@ class Host:
 
 
 def _is_ready(daemon: Daemon) -> bool:
-    """Whether a daemon is at the latest level, knows the shard map, and passes its readiness checks."""
+    """Whether a daemon is at the latest cluster version, knows the shard map, and passes its readiness checks."""
     status = daemon.status()
     return bool(status["level"] == PRESENT.highest and status["config_num"] and not status["not_ready"])
 

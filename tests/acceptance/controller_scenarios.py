@@ -54,7 +54,7 @@ class Administered(BaseRig[P]):
             assert task.result is None
 
     def await_cluster(self) -> None:
-        """Until it is founded."""
+        """Until it is bootstrapped."""
         self.admin = self.clerk()
         self.wait_until(self._is_known, "cluster", 10)
 

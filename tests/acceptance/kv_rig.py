@@ -101,8 +101,8 @@ class Clerk(BaseClerk):
 class Rig(BaseRig[DaemonProcess]):
     """A simulated cluster of one controller and one group of `servers`, formed and joined, and its clerks.
 
-    `groups` 0 leaves only the controllers. `level` is the highest cluster version that the daemons know. Leave it as
-    a context: then every violation of an invariant, and a history that isn't linearizable, fails the test.
+    `groups` 0 leaves only the controllers. `cluster_version` is the highest cluster version that the daemons know.
+    Leave it as a context: then every violation of an invariant, and a history that isn't linearizable, fails the test.
     """
 
     def __init__(

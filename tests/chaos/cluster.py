@@ -215,7 +215,7 @@ class ChaosCluster:
         return ",".join(ways)
 
     async def successor(self, daemon: Daemon) -> Daemon:
-        """A daemon for the same place at another address, without data. Of the others it knows where they began."""
+        """A daemon for the same replica ID at another address, without data. It knows the others' first addresses."""
         public, private = free_port(), free_port()
         arguments = [
             word.replace(daemon.public, f"127.0.0.1:{public}").replace(daemon.address, f"127.0.0.1:{private}")

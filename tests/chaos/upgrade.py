@@ -1,6 +1,6 @@
 """The end of an upgrade: an operator types `raftkv-ctl upgrade`, and from then on the old release can't open the data.
 
-All of it happens under load, and shards move while the level rises.
+All of it happens under load, and shards move while the cluster version rises.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ async def _is_refused(cluster: ChaosCluster, culprit: Daemon, why: str) -> None:
 
 
 async def _rise(scene: Scene) -> tuple[int, float]:
-    """Type the command while shards move, until every daemon is at the highest level; how often, and how long it took.
+    """Type the command while shards move, until every daemon is at the newest version; how often, and how long it took.
 
     A busy machine may have a daemon answer so late that it counts as silent; an operator types the command again then.
     """

@@ -72,7 +72,7 @@ class Writer:
 class World:
     """The groups, the map, the clients and the messages under way.
 
-    With `expiries` map time advances, and sessions expire. Then their rows aren't compared at the end.
+    With `expiries` cluster time advances, and sessions expire. Then their rows aren't compared at the end.
     """
 
     def __init__(self, seed: int, *, expiries: bool) -> None:

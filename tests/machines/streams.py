@@ -183,7 +183,7 @@ def txn_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any]
 
 
 def vote_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any]:
-    """Return a command of level 2. Its content follows from its txid, so that votes are repeated."""
+    """Return a command of cluster version 2. Its content follows from its txid, so that votes are repeated."""
     txid, leader = txid_of(rng, now_ms), [rng.choice([1, 1, 2]), rng.choice([2, 3, 3, 4])]
     key = random.Random(txid).choice(keys)
     shard = shard_of(key, SHARDS)
@@ -218,7 +218,7 @@ def collection_operations(rng: random.Random) -> tuple[bytes, bytes]:
 
 
 def range_command(rng: random.Random, senders: list[Sender], keys: list[bytes], now_ms: int) -> list[Any]:
-    """Return a command of level 3: a slice's deletion, the trim of a backlog, or a transaction that has scanned."""
+    """Return a command of cluster version 3: a slice's deletion, a backlog's trim, or a transaction with a scan."""
     from raftkv.machines.collections import operations as ops
 
     kind, key = rng.randrange(3), rng.choice(keys)
@@ -271,8 +271,8 @@ def journal_commands(rng: random.Random, senders: list[Sender], now_ms: int) -> 
 def kv_entries(seed: int, entries: int, cluster_version: int = 0) -> Iterator[Entry]:
     """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way.
 
-    From `level` 2 on it also has collections, votes and write barriers. Near its end an hour passes, for the sweeps.
-    From `level` 3 on it has ranges.
+    From cluster version 2 on it also has collections, votes and write barriers. Near its end an hour passes, for the
+    sweeps. From cluster version 3 on it has ranges.
     """
     rng = random.Random(seed)
     senders = [Sender(rng, number) for number in range(12)]
@@ -409,9 +409,9 @@ def digest(seed: int, entries: int = 150) -> str:
 
 
 def state_digest(seed: int, cluster_version: int = 0, entries: int = 150) -> str:
-    """Return a digest of the rows that are left at the end, at a group's level.
+    """Return a digest of the rows that are left at the end, at a group's cluster version.
 
-    At level 0, a machine skips unknown commands.
+    At cluster version 0, a machine skips unknown commands.
     """
     running = hashlib.sha256()
     for make, stream in (
@@ -429,7 +429,7 @@ def state_digest(seed: int, cluster_version: int = 0, entries: int = 150) -> str
 
 
 def known_commands(machine: Any, entry: Entry) -> list[Any]:
-    """Return the commands of the entry without those of later releases, at which a machine above level 0 stops."""
+    """Return the entry's commands without those of later releases, at which a machine above version 0 stops."""
     return [each for each in machine.codec.decode_entry(entry.data) if getattr(each, "unknown_number", None) is None]
 
 

@@ -1,4 +1,4 @@
-"""Nothing that replicas share changes without a level: commands, formats, limits, each with its golden value."""
+"""The commands, formats and limits that replicas share keep their golden values within a cluster version."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ STATES = {
     4: "a6a41c712322808493699b9010487b908b6202f324516eb37d7a1521e164e4ce",
     5: "d4226adb3782094e63d7d4b5b650c9638d959934cc57ecc43fceb28b3f4ddccc",
 }
-"""What a stream of commands of all kinds leaves in the engine, by level."""
+"""What a stream of commands of all kinds leaves in the engine, by cluster version."""
 STREAM = 4
 """In this one a transaction holds several keys of a shard locked."""
 
@@ -152,7 +152,7 @@ machines.nodes.book._Head revision policy decisions
 node.directory.Recorded assignment store verdict
 node.directory.NodeFile version id address cluster_id shards revision state controllers nodes replicas
 """
-"""The records of level 3 that are stored by position, with their fields or values."""
+"""The records of cluster version 3 that are stored by position, with their fields or values."""
 
 
 def row(machine: str, kind: type[Command]) -> str:
@@ -196,7 +196,7 @@ def value_of(constant: str) -> Any:
 
 @pytest.mark.parametrize("since", [*FORMATS, *LIMITS], ids=lambda since: since.constant)
 def test_formats_and_limits_are_what_they_were(since: Since) -> None:
-    """Another value from some level on is another constant, beside the present one."""
+    """Another value from some cluster version on is another constant, beside the present one."""
     assert value_of(since.constant) == since.value
     assert 0 <= since.cluster_version <= PRESENT.highest
 

@@ -50,7 +50,7 @@ def reload(replica: Replica[Any], make: Any) -> None:
 @pytest.mark.parametrize("role", STREAMS)
 @seeds(12, 0)
 def test_replicas_that_are_reloaded_around_a_new_cluster_version_stay_equal(role: str, seed: int) -> None:
-    """The level isn't the machine's own row: whoever loads the machine tells it."""
+    """The cluster version isn't the machine's own row: whoever loads the machine tells it."""
     make, stream = STREAMS[role]
     rng = random.Random(seed)
     steady, reloaded = make(), make()

@@ -317,7 +317,7 @@ def test_lifetime_is_configurable() -> None:
 
 
 def test_a_shard_that_began_again_refuses_older_timestamps() -> None:
-    """The stamp floor is written into the meta row by hand; it is set when all shards were given up before."""
+    """The timestamp floor is written into the meta row by hand; it is set when all shards were given up before."""
     replica = kv_replica()
     row = replica.engine.rows[meta_key(SHARD)]
     replica.engine.rows[meta_key(SHARD)] = pack_meta(*unpack_meta(row)._replace(min_timestamp_ms=70))

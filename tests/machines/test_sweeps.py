@@ -1,4 +1,4 @@
-"""Which rows a sweep examines at each level, and how it continues after its limit."""
+"""Which rows a sweep examines at each cluster version, and how it continues after its limit."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ def lock_released_before_the_decision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardLocks, "unprepare", lambda self, txid: self.prepared.pop(txid, None))
 
 
-# ---- the votes rule, from level 2 on
+# ---- the votes rule, from cluster version 2 on
 
 
 def no_without_a_tombstone(patch: pytest.MonkeyPatch) -> None:

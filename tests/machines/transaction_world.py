@@ -37,7 +37,7 @@ from tests.machines.transaction_leader import Leader
 from tests.wire import MAP_TIME, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK
 
 Rule = Literal["logged", "votes", "upgrade"]
-"""The commit rule of a world: that of level 1, that of level 2, or first one and then the other."""
+"""The commit rule of a world: that of cluster version 1, that of version 2, or first one and then the other."""
 RULES: tuple[Rule, ...] = ("logged", "votes", "upgrade")
 STEPS = 1_500
 LEADERS_MAX = 3
@@ -127,7 +127,7 @@ class World:
         }
         return steady | {event: weight * self.rng.choice([0, 0, 1, 1, 3]) for event, weight in faults.items()}
 
-    # ---- time and levels
+    # ---- time and cluster versions
 
     def tick(self) -> None:
         """Advance cluster time. Each machine logs it at its own pace."""
@@ -152,7 +152,7 @@ class World:
                 self.groups.by_gid[gid].run_one(cluster_time_command(self.cluster_time_ms))
 
     def follow_cluster_version(self) -> None:
-        """Once the cluster is at level 2, raise one group's level, and the coordinators' when all groups have it."""
+        """Once the cluster is at version 2, raise one group's version, and the coordinators' after all groups'."""
         if self.time_ns < self._upgrade_ns:
             return
         self.groups.by_gid[self.rng.choice(GIDS)].machine.set_cluster_version(VOTES_VERSION)
@@ -179,7 +179,7 @@ class World:
         self.leaders.append(Leader(self.network, self.groups, self.coordinators, term, self._lost_ms, self.report))
 
     def lose_coordinators(self) -> None:
-        """Replace the coordinators by new ones with an empty log, which begin below level 2.
+        """Replace the coordinators by new ones with an empty log, which begin below cluster version 2.
 
         That may undo a commit of the logged rule, if no shard has heard of it. Such transactions are settled by their
         outcomes, so they must not be older than those; commits by votes have neither limit.

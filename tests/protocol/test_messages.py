@@ -122,7 +122,7 @@ def test_short_and_long_hellos() -> None:
     assert messages.decode_hello([*array, "a later field"]) == HELLO
 
 
-def test_the_short_hello_of_the_manual_says_nothing_of_levels() -> None:
+def test_the_short_hello_of_the_manual_says_nothing_of_cluster_versions() -> None:
     hello = messages.decode_hello(body_of(messages.encode_hello(HELLO))[:11])
     assert (hello.peers, hello.cluster_version, hello.highest, hello.release) == ([0, 1, 2], 0, 0, "0.1.0")
 

@@ -96,7 +96,7 @@ def append_with(*entries: Entry, prev_term: int = 4, term: int = 5) -> list[Any]
         append_with(Entry.make(5, 9, 0, 0, b""), Entry.make(4, 10, 0, 0, b"")),  # terms fall
         append_with(Entry.make(3, 9, 0, 0, b"")),  # below the previous entry's
         append_with(Entry.make(6, 9, 0, 0, b"")),  # above the leader's
-        append_with(Entry.make(4, 9, 0, 2**63, b"")),  # a stamp out of range
+        append_with(Entry.make(4, 9, 0, 2**63, b"")),  # a timestamp out of range
         append_with(Entry.make(4, 9, EntryKind.MEMBERSHIP, 0, b"junk")),
         append_with(Entry.make(4, 9, EntryKind.MEMBERSHIP, 0, Membership(()).encode())),
         append_with(Entry.make(4, 9, EntryKind.MEMBERSHIP, 0, Membership((-1, 2)).encode())),

@@ -14,7 +14,7 @@ from raftkv.raft.membership import FIRST_GIVEN, Membership
 from tests.raft.network import Server
 from tests.raft.schedules import Schedule
 
-PLACES_MAX = 6
+REPLICA_ID_MAX = 6
 
 
 class MemberSchedule(Schedule):
@@ -38,7 +38,7 @@ class MemberSchedule(Schedule):
     def add(self) -> None:
         leader = self.cluster.leader()
         if leader is not None:
-            replica_id = self.rng.randrange(1, PLACES_MAX + 1)
+            replica_id = self.rng.randrange(1, REPLICA_ID_MAX + 1)
             if not self.cluster.raft(leader).membership.at(replica_id):
                 self.admit_at(leader, replica_id)
 

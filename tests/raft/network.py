@@ -73,7 +73,7 @@ class Disk:
     start_membership: Membership = field(default_factory=lambda: Membership(()))
     entries: list[Entry] = field(default_factory=list)
     engine: list[tuple[int, int, int, bytes, Membership]] = field(default_factory=list)
-    """(index, term, stamp, digest, membership) of applied states; the first is flushed."""
+    """(index, term, timestamp, digest, membership) of applied states; the first is flushed."""
     is_doubtful: bool = False
     lost: set[tuple[int, int]] = field(default_factory=set)
     """(index, term) of entries that were durable, and that damage has removed."""

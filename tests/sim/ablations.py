@@ -189,7 +189,7 @@ def read_without_quorum(patch: pytest.MonkeyPatch) -> None:
 
 
 def wiped_disk_accepted(patch: pytest.MonkeyPatch) -> None:
-    """A replica counts by its place, not by its store: an empty disk gets the number of the dead one."""
+    """A replica counts by its replica ID, not by its store: an empty disk gets the number of the dead one."""
     heard, for_peer = GroupBootstrap.heard, OwnHello.for_peer
 
     def whoever_is_there(self: OwnHello, peer: int) -> Hello:

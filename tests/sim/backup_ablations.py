@@ -53,7 +53,7 @@ MOVES = replace(
 
 
 def slow_client(patch: pytest.MonkeyPatch) -> None:
-    """Who makes a backup halts the groups at different moments. That takes longer, and does no harm."""
+    """The client sets the groups' write barriers at different moments. That takes longer, and does no harm."""
     write_barrier = instant._Attempt._write_barrier
 
     async def slowly(self: instant._Attempt, group: Group) -> None:
@@ -64,14 +64,14 @@ def slow_client(patch: pytest.MonkeyPatch) -> None:
 
 
 def groups_write_at_barrier(patch: pytest.MonkeyPatch) -> None:
-    """A halt only says that there is one."""
+    """A write barrier only says that there is one."""
     slow_client(patch)
     patch.setattr(Applier, "is_at_write_barrier", False)
     patch.setattr(WriteQueue, "is_held", property(lambda self: False, lambda self, held: None), raising=False)
 
 
 def leaders_change_in_write_barriers(patch: pytest.MonkeyPatch) -> None:
-    """Group 1 gets another leader as soon as it is halted, and the others are halted later. That does no harm."""
+    """Group 1 gets another leader as soon as its barrier is set, and the others get theirs later. That does no harm."""
     write_barrier = instant._Attempt._write_barrier
 
     async def and_hand_over(self: instant._Attempt, group: Group) -> None:
@@ -88,7 +88,7 @@ def leaders_change_in_write_barriers(patch: pytest.MonkeyPatch) -> None:
 
 
 def write_barrier_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
-    """Only the leader that has logged a halt keeps commands out."""
+    """Only the leader that has logged a write barrier keeps commands out."""
     leaders_change_in_write_barriers(patch)
     propose, applied = WriteBarriers.propose, WriteBarriers.applied
     terms: dict[WriteBarriers, int] = {}

@@ -24,7 +24,7 @@ FLOOR = load("floor").with_seconds(8)
 
 
 def cluster_version_checked_at_apply_only(patch: pytest.MonkeyPatch) -> None:
-    """What the group's level doesn't have gets into the log, where those that know it pass over it."""
+    """What the group's cluster version doesn't have gets into the log, where those that know it pass over it."""
 
     def set_cluster_version(self: Applier) -> None:
         self._machine.set_cluster_version(self._store.cluster_version.number)
@@ -33,9 +33,9 @@ def cluster_version_checked_at_apply_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def cluster_version_as_a_command(patch: pytest.MonkeyPatch) -> None:
-    """A daemon skips a LEVEL entry that it doesn't know, and the unknown commands that follow.
+    """A daemon skips a `CLUSTER_VERSION` entry that it doesn't know, and the unknown commands that follow.
 
-    Nothing keeps it out then: the directory looks like one of its own, and hellos say nothing of levels.
+    Nothing keeps it out then: the directory looks like one of its own, and hellos say nothing of cluster versions.
     """
     raise_cluster_version, refuse_logged = Applier._raise_cluster_version, Versioned._refuse_logged
 

@@ -19,7 +19,7 @@ from tests.sim.ablations import LOG, NOT_LINEARIZABLE, Ablation, scenario
 MEMBERS = load("members")
 
 
-def lost_group_founded_again(patch: pytest.MonkeyPatch) -> None:
+def lost_group_bootstrapped_again(patch: pytest.MonkeyPatch) -> None:
     """Replicas that hear only of empty directories form a group, whether or not there was one."""
 
     async def always(*_: Any) -> bool:
@@ -64,7 +64,7 @@ def changes_overlap(patch: pytest.MonkeyPatch) -> None:
 
 MEMBER_ABLATIONS = {
     "lost group bootstrapped again": Ablation(
-        lost_group_founded_again,
+        lost_group_bootstrapped_again,
         scenario("unmounted", {"unmounted_group": 10, "kill": 2}),
         ("DurableTermNeverFalls", "DurableVoteNeverChanges", "DurableEntriesStay", *LOG, *NOT_LINEARIZABLE),
         10,

@@ -11,8 +11,7 @@ from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.machines.rows import prefix_end
-from raftkv.machines.shardkv.keys import ranges as range_reads
-from raftkv.machines.shardkv.keys import writes as kv_writes
+from raftkv.machines.shardkv.keys import ranges, writes
 from raftkv.machines.shardkv.keys.keyspace import Keyspace
 from raftkv.machines.shardkv.keys.page_cache import PageCache
 from raftkv.machines.shardkv.keys.ranges import RangeReads
@@ -52,7 +51,7 @@ def migrated_shards_not_reported(patch: pytest.MonkeyPatch) -> None:
 
 
 def prepared_writes_skipped(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(range_reads, "prepared_writes", lambda *_: [])
+    patch.setattr(ranges, "prepared_writes", lambda *_: [])
 
 
 def cached_page_outlives_a_write(patch: pytest.MonkeyPatch) -> None:
@@ -66,14 +65,14 @@ def subtree_without_its_delimiter(patch: pytest.MonkeyPatch) -> None:
         subtree = subtree_of(key, prefix, delimiters)
         return subtree and KeyRange(subtree.prefix[:-1])
 
-    patch.setattr(range_reads, "subtree_of", wider)
+    patch.setattr(ranges, "subtree_of", wider)
 
 
 def locked_keys_not_reported(patch: pytest.MonkeyPatch) -> None:
     def plan(*arguments: Any) -> Slice:
         return plan_slice(*arguments)._replace(locked=[])
 
-    patch.setattr(kv_writes, "plan_slice", plan)
+    patch.setattr(writes, "plan_slice", plan)
 
 
 def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""A directory of a later level or release is refused with what to start, and loses nothing."""
+"""A directory of a later cluster version or release is refused with what to start, and loses nothing."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ def test_a_new_store_is_fresh_and_has_a_store_id_that_stays(machine: Machine) ->
     assert again.identity == store.identity and again.is_fresh
 
 
-def test_the_number_of_an_admitted_store_stays_whatever_level_the_member_named(machine: Machine) -> None:
+def test_the_number_of_an_admitted_store_stays_whatever_version_the_member_named(machine: Machine) -> None:
     store = machine.open()
     store.admitted(FIRST_GIVEN, GROUND)
     store.close()

@@ -55,7 +55,7 @@ def test_all_comes_back_in_a_cluster_of_another_shape(source: Cluster, backup: P
     checked = json.loads(run("raftkv-ctl", "restore", str(backup), "--check", "-o", "json").out)
     assert (checked["keys"], checked["expiring"]) == (103, 1)
     with target.client() as kv:
-        assert kv.get(b"expires") is None  # this client knows the map time from before the restore
+        assert kv.get(b"expires") is None  # this client knows the cluster time from before the restore
         assert ctl(target, "restore", backup).out == f"OK 103 keys as of {checked['made']}\n".encode()
         assert stored(target) == PAIRS
         found = kv.get(b"expires")

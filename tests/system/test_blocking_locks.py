@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
 from raftkv.client.blocking import runner
-from raftkv.client.blocking import watch as sync_watch
+from raftkv.client.blocking import watch as blocking_watch
 from raftkv.client.recipes import kept_key, lock
 from tests.client.interrupts import interrupt_caller
 from tests.client.threads import is_idle
@@ -52,7 +52,7 @@ def early_inspection(monkeypatch):
 @pytest.fixture
 def patient_undo(monkeypatch):
     """An interrupted client has time to delete its key, also on a slow machine."""
-    for module in (kept_key, sync_watch):
+    for module in (kept_key, blocking_watch):
         monkeypatch.setattr(module, "UNDO_S", HANG_S)
 
 

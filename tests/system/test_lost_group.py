@@ -35,7 +35,7 @@ def leave_on_a_terminal(cluster: Cluster, answer: str) -> int | None:
 
 
 @pytest.mark.release
-def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
+def test_a_lost_group_is_declared_lost_and_bootstrapped_again(folder: Path) -> None:
     """Its daemons come back with empty directories, as containers with new volumes do."""
     with (
         running(Cluster(folder, groups=2, controllers=1)) as cluster,

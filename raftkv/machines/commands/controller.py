@@ -120,7 +120,7 @@ class Move(AdminCommand, tag=67):
 
 
 class BeginLastLeave(LeaveCommand, tag=69):
-    """Let all remaining groups leave (`group/last_leave.py`), if `config_num` is the latest configuration."""
+    """Let all remaining groups leave (`shardkv/last_leave.py`), if `config_num` is the latest configuration."""
 
     label = "drain"
 
@@ -196,7 +196,7 @@ class SetGroupAddresses(ControlCommand, tag=74):
     members: list[tuple[Number, str]]
 
 
-# ---- backups and restores (`group/restores.py`); `protocol/replies/restores.py` describes the fields
+# ---- backups and restores (`shardkv/restores.py`); `protocol/replies/restores.py` describes the fields
 
 
 class RestoreBegin(AdminCommand, tag=76):

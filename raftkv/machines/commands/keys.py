@@ -1,4 +1,4 @@
-"""Writes to keys or to a prefix, outside transactions. `group/kv_writes.py` executes them.
+"""Writes to keys or to a prefix, outside transactions. `shardkv/keys/writes.py` executes them.
 
 `if_version` is the version that the key must have, 0 if it must be absent, or None for no condition. An expiry is
 either a time to live, `ttl_ms`, or a time on the shard's clock, `expires_ms`; the other field is 0.
@@ -228,7 +228,10 @@ class DeleteSlice(PrefixWrite, tag=13):
 
 
 class Retain(PrefixWrite, tag=17):
-    """Keep a journal of the prefix for `keep_ms`, or delete it if that is 0. See `group/journals.py` for `confirms`."""
+    """Keep a journal of the prefix for `keep_ms`, or delete it if that is 0.
+
+    `shardkv/changes/journals.py` explains `confirms`.
+    """
 
     since = 5
     permission = ADMIN

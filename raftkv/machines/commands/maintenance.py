@@ -49,7 +49,7 @@ class Purge(Command, tag=45):
 
 
 class Reap(Command, tag=62):
-    """Delete some pages of a collection that no longer exists. `group/collection_rows.py` describes the owner ID."""
+    """Delete some pages of a deleted collection. `shardkv/keys/collection_rows.py` defines the owner ID."""
 
     since = 2
 
@@ -57,7 +57,7 @@ class Reap(Command, tag=62):
     owner: Id
 
 
-# ---- journals (`group/journals.py`)
+# ---- journals (`shardkv/changes/journals.py`)
 
 
 class WallTime(Command, tag=110):
@@ -79,7 +79,7 @@ class Trim(Command, tag=111):
     cluster_ms: Number
 
 
-# ---- the last leave (`group/last_leave.py`)
+# ---- the last leave (`shardkv/last_leave.py`)
 
 
 class StopServing(Command, tag=43):
@@ -95,7 +95,7 @@ class ServeAgain(Command, tag=44):
     leave_num: Positive
 
 
-# ---- restores (`group/restores.py`)
+# ---- restores (`shardkv/restores.py`)
 
 
 class RestoreCommand(Command):

@@ -1,4 +1,4 @@
-"""The commands that migrate a shard. `group/imports.py` and `group/exports.py` execute them, and describe the protocol.
+"""The commands that migrate a shard. The modules of `shardkv/migration/` execute them, and describe the protocol.
 
 `config_num` is the configuration that assigned the shard to the destination group, and `attempt` counts that group's
 attempts to copy it. `list_id` identifies the source's change list: it is the log index of the entry that started it.
@@ -67,7 +67,7 @@ class RequestHandoff(ImportStep, tag=36):
 class ImportInstall(ImportStep, tag=37):
     """Store the last rows, and serve the shard. The other fields are the frozen shard's counters.
 
-    `map_time_ms` is the source's cluster time. `clock_ms` is the time at which the shard's clock has stopped, or 0 if
+    `cluster_time_ms` is that of the source. `clock_ms` is the time at which the shard's clock has stopped, or 0 if
     no key in the shard expires.
     """
 

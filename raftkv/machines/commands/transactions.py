@@ -1,4 +1,4 @@
-"""The transaction commands of a shard group. `group/participants.py` executes them, and describes the protocol.
+"""The transaction commands of a shard group. `shardkv/transactions/participants.py` executes and explains them.
 
 `coordinator` is the gid of the coordinator group that sends a command, and `term` the term of its leader. A command
 that has only a `txid` needs no permission on a key, because other users' transaction IDs are secret.

@@ -1,4 +1,4 @@
-"""The controllers' record of the latest last leave. `group/last_leave.py` describes the protocol."""
+"""The controllers' record of the latest last leave. `shardkv/last_leave.py` describes the protocol."""
 
 from __future__ import annotations
 

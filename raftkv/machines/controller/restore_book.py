@@ -1,4 +1,4 @@
-"""The controllers' record of the latest restore and the last backup. `group/restores.py` describes the protocol."""
+"""The controllers' record of the latest restore and the last backup. `shardkv/restores.py` describes the protocol."""
 
 from __future__ import annotations
 

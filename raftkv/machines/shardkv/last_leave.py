@@ -8,7 +8,7 @@ A leave ends when the shard map changes, on `CancelLastLeave`, or after `LAST_LE
 when it applies a later configuration, or when the controllers report that the leave has ended. Leave numbers only
 increase, so a delayed message can't be mistaken for one of the current leave.
 
-This module is the group's side, and `control/last_leave_book.py` the controllers'.
+This module is the group's side, and `controller/last_leave_book.py` the controllers'.
 """
 
 from __future__ import annotations

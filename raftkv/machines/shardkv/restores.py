@@ -11,7 +11,7 @@
 A restore number never closes a group twice, so a delayed message can't close or overwrite shards in use. On completion,
 cluster time jumps to the restore's `floor_ms`, which exceeds all timestamps, txids and versions of the old cluster.
 
-This module is the group's side, and `control/restore_book.py` the controllers'.
+This module is the group's side, and `controller/restore_book.py` the controllers'.
 """
 
 from __future__ import annotations

@@ -151,7 +151,7 @@ class Shards:
       that is first assigned afterwards.
     - `time_ms` is group time: the timestamp of the last applied entry. Each shard has a *clock*, which migrates with
       the shard and stops while it is frozen. Expiring keys therefore keep their remaining time in a migration.
-    - `map_time_ms` is cluster time, by which sessions, locks and transaction outcomes expire.
+    - `cluster_time_ms` is the time by which sessions, locks and transaction outcomes expire.
     - `due` has the next expiry check, as (time on the shard's clock, key), of each served shard with expiring keys.
     - `absent_mark` marks the versions of absent keys as soon as any key can expire in this group. By then, releases
       that don't know the mark can no longer be members. From COLLECTIONS_VERSION on they are always marked.

@@ -32,12 +32,13 @@ class Auth(NamedTuple):
 class ConfigReply(NamedTuple):
     """A controller's answer to a request for the shard map (CONFIG).
 
-        [encoded_map, map_time_ms, last_ended_leave, [[gid, [address …]] …], [level, release that it needs],
-         [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode], own addresses]
+        [encoded_map, cluster_time_ms, last_ended_leave, [[gid, [address …]] …],
+         [cluster version, release that it needs], [address …], [[gid, [address …]] …], losses, restore,
+         [users_num, auth_mode], own addresses]
 
-    `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. A group that has
+    `encoded_map` is the shard map, for `ShardMap.decode`. `cluster_time_ms` is the controllers' clock. A group that has
     closed its shards for last leave number `last_ended_leave`, or an earlier one, reopens them. `coordinators` has the
-    addresses of each coordinator group, by gid. `level` is the controllers' cluster version, which all groups follow.
+    addresses of each coordinator group, by gid. The cluster version is the controllers', which all groups follow.
 
     `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
     and have moved since they joined, by gid. The latest map itself names the others at their present addresses.

@@ -1,8 +1,8 @@
 """The groups and shards that were declared lost: a field of the controllers' CONFIG reply to groups.
 
-    [loss or nil, [[gid, config_num] …], [[coordinators' gid, map_time_ms] …]]
+    [loss or nil, [[gid, config_num] …], [[coordinators' gid, cluster_time_ms] …]]
 
-    loss     [map_time_ms, gids, shards, [[shard, gid] …]]: what the requested configuration declares lost
+    loss     [cluster_time_ms, gids, shards, [[shard, gid] …]]: what the requested configuration declares lost
 
 The second item lists every group declared lost, with the last configuration that declared it. The third lists every
 coordinator group declared lost, with the cluster time of the declaration.
@@ -19,8 +19,9 @@ from raftkv.protocol.fields import Gid, Number, ShardNumber
 class Loss(NamedTuple):
     """What one configuration gives up: the groups `gids`, whose disks are gone, and all that was in `shards`.
 
-    These shards begin again, empty, and refuse requests that were first sent before `map_time_ms`. `kept` has [shard,
-    gid] of each shard that group `gid` had frozen for a lost one, and that it has to serve again: nobody else has it.
+    These shards begin again, empty, and refuse requests that were first sent before `cluster_time_ms`. `kept` has
+    [shard, gid] of each shard that group `gid` had frozen for a lost one, and that it has to serve again: nobody else
+    has it.
     """
 
     cluster_time_ms: Number
@@ -42,8 +43,9 @@ class Losses(NamedTuple):
     def for_group(self, gid: int, config_num: int) -> Loss | None:
         """Return what group `gid` has to take as lost with this configuration, whose number is `config_num`.
 
-        A group that a later configuration gives up has nothing in the earlier ones. If it was founded anew since then,
-        it would otherwise serve the lost shards, as empty ones, until it has taken that later configuration.
+        A group that a later configuration declares lost has nothing in the earlier ones. If it was bootstrapped again
+        since then, it would otherwise serve the lost shards, as empty ones, until it has taken that later
+        configuration.
         """
         if self.groups.get(gid, 0) <= config_num:
             return self.loss

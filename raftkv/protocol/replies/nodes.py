@@ -241,7 +241,7 @@ class Orders(NamedTuple):
     """The reply to a report. `duties` is None if the node has the latest ones, or isn't registered yet.
 
     `problem` says why the node must not call itself ready. It `is_drained` while it has a permit to stop. It needs
-    the cluster version (`level`) and the authentication mode to judge its `Hazards`.
+    the cluster version and the authentication mode to judge its `Hazards`.
     """
 
     cluster_id: bytes

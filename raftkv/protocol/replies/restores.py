@@ -13,7 +13,7 @@ class Restore(NamedTuple):
 
     - `backup_id` names its backup while it lasts, and is empty once it is over.
     - `mark` is the client's note of how far it has got, for whoever goes on after a break.
-    - `floor_ms` is the map time at which the cluster opens. The versions of the restored keys follow from it.
+    - `floor_ms` is the cluster time at which the cluster opens. The versions of the restored keys follow from it.
     - `completed` is the number of the last restore that ended with all data there, and wasn't cancelled.
     """
 

@@ -1,7 +1,7 @@
 """BACKUP requests. The client sets a write barrier (`raft/write_barrier.py`) on all groups at once.
 
-While the barrier holds, one replica of each group copies its state. HALT and GO_ON go to the leader, and the other
-requests to that replica.
+While the barrier holds, one replica of each group copies its state. `SetWriteBarrier` and `BackupGoOn` go to the
+leader, and the other requests to that replica.
 """
 
 from __future__ import annotations

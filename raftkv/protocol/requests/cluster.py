@@ -103,7 +103,7 @@ class CloseShards(AdminRequest):
 
 
 class ChangeMembers(AdminRequest):
-    """Change a group's membership. `place` is the replica ID (the 2 in 1/2).
+    """Change a group's membership. `replica_id` is the 2 in 1/2.
 
     `address` is the new daemon's, and defaults to that of the member being replaced. `seen` is the log index of the
     membership that the operator last saw. If that has changed, the request is refused unless it is already complete or

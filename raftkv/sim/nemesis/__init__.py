@@ -13,7 +13,8 @@ functions that inject faults are grouped by kind:
     members      permanent disk failures and membership changes (replace, add, remove)
     moves        shard map changes, and faults during a shard migration
     failpoints   crashes and stalls at specific steps of a transaction
-    halts        crashes and stalls during a backup's write barrier
+    write_barriers
+                 crashes and stalls during a backup's write barrier
     releases     rolling upgrades and rollbacks
     revocations  partitions and crashes that keep a revocation from replicas
     clocks       clock drift and jumps; wrong wall clocks

@@ -32,7 +32,7 @@ def exchange(nemesis: Nemesis) -> Undo | None:
 def upgrade(nemesis: Nemesis) -> Undo | None:
     """An operator gives all daemons the next release, one by one. Once none refuses, what is new in it is switched on.
 
-    For that the operator raises the level, which says what all daemons must understand.
+    For that the operator raises the cluster version, which says what all daemons must understand.
     """
     cluster = nemesis.cluster
     if cluster.upgrading:

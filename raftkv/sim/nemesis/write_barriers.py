@@ -7,12 +7,12 @@ from raftkv.sim.nemesis.table import Undo, an_instant, lasting, nothing
 
 POLL_S = 0.004
 DOWN_S = (0.0, 0.05, 0.6, 1.5)
-"""How long the victims are gone: some come back before the halt lapses, some after it."""
+"""How long the victims are gone: some come back before the write barrier lapses, some after it."""
 
 
 @lasting(an_instant)
 def during_halt(nemesis: Nemesis) -> Undo | None:
-    """When a group is next halted, its leader, another replica or all of them die or hang."""
+    """At a group's next write barrier, its leader, another replica or all of them die or hang."""
     rng, group = nemesis.rng, nemesis.some_group()
 
     def look() -> None:

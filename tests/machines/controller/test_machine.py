@@ -392,7 +392,7 @@ def test_every_configuration_of_a_random_log_is_sound(seed: int) -> None:
             check_config(after, after.groups)
 
 
-# ---- founding, time, sessions, reload
+# ---- bootstrap, time, sessions, reload
 
 
 def test_before_it_is_formed() -> None:

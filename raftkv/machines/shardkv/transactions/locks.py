@@ -163,7 +163,7 @@ class ShardLocks:
     def of_explicit(self, key: bytes, cluster_time_ms: int, txid: bytes) -> bytes | None:
         """Return the transaction, other than `txid`, that has an explicit lock on the key; None if there is none.
 
-        A lock whose deadline is before `map_time_ms` doesn't count.
+        A lock whose deadline is before `cluster_time_ms` doesn't count.
         """
         lock = self.explicit.get(key)
         if lock is None or lock.txid == txid:

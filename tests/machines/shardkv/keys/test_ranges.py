@@ -12,8 +12,7 @@ from msgspec.structs import replace
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.records import RangePage
 from raftkv.machines.shardkv.changes.history import KEY, KIND, REVISION, position_after
-from raftkv.machines.shardkv.keys import keyspace, slices
-from raftkv.machines.shardkv.keys import ranges as range_reads
+from raftkv.machines.shardkv.keys import keyspace, ranges, slices
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
@@ -73,7 +72,7 @@ def test_reverse_page_ends_at_a_prepared_insert_or_deleted_rows(monkeypatch: pyt
 
 
 def test_shards_with_large_rows_are_left_to_another_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(range_reads, "HEADS_BYTES_MAX", 0)
+    monkeypatch.setattr(ranges, "HEADS_BYTES_MAX", 0)
     page = Filled().read(shards=[SHARD, 0, 1])
     assert (page.keys, page.unserved) == (KEYS, [0, 1])
 
@@ -117,7 +116,7 @@ def test_expired_keys_and_collections(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (group.read().keys, group.read().details) == (KEYS[1:2], [[0, 400, 500]])
     assert group.read(flags=TYPED).keys == KEYS[1:3]
     assert group.read(range_flags=COUNT_ONLY).count == 2
-    monkeypatch.setattr(range_reads, "EXPIRED_MAX", 1)
+    monkeypatch.setattr(ranges, "EXPIRED_MAX", 1)
     assert (group.read().keys, group.read().resume) == ([], KEYS[1])
     assert group.delete() == [2, [], None]
     assert group.run_one([op.PURGE, SHARD, 9]) == [0, 1]
@@ -280,7 +279,7 @@ def test_page_resumes_after_the_subtree_on_a_cold_engine_or_after_many_seeks(mon
     group = Filled([b"a", b"b/1", b"c/1", b"c/2", b"d"])
     page = listed(group, is_cold=True)
     assert (page.keys, page.resume) == ([b"a", b"b/1", b"c/1"], b"c0")
-    monkeypatch.setattr(range_reads, "SEEKS_MAX", 0)
+    monkeypatch.setattr(ranges, "SEEKS_MAX", 0)
     assert listed(group).resume == b"c0"
 
 
