@@ -24,9 +24,9 @@ from raftkv.client.recipes.lock import Lock as Lock
 from raftkv.client.recipes.observers import Leader as Leader
 from raftkv.client.snapshots import Snapshot as Snapshot
 from raftkv.client.txn.attempts import Attempts as Attempts
+from raftkv.client.txn.core import TxnPhase as TxnPhase
 from raftkv.client.txn.status import TxnStatus as TxnStatus
 from raftkv.client.txn.transaction import Transaction as Transaction
-from raftkv.client.txn.transaction import TxnPhase as TxnPhase
 from raftkv.client.undo.changes import PastChange as PastChange
 from raftkv.client.undo.prefixes import Undone as Undone
 from raftkv.client.undo.rules import Retention as Retention

@@ -18,11 +18,7 @@ KNOW_EACH_OTHER = {
     "a shard has its locks and journals, and they are loaded from its rows": (
         "machines.shardkv.changes.journals", "machines.shardkv.transactions.locks", "machines.shardkv.shards",
     ),
-    "a client makes snapshots, which run its reads against a pinned state, and copies and undos, which use both": (
-        "client.txn.attempts", "client.collections", "client.kv", "client.ranges.comparing", "client.ranges.copying",
-        "client.ranges.deleting", "client.snapshots", "client.txn.transaction", "client.txn.replacing",
-        "client.undo.changes", "client.undo.prefixes", "client.undo.rules", "client.undo.steps", "client.undo.cut",
-    ),
+    "a client makes snapshots, which run its reads against a pinned state": ("client.kv", "client.snapshots"),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
     "a simulated cluster has its authentication, integrity, queue, undo and watch workloads, which inspect it": (
         "sim.auth.admin", "sim.auth.impostor", "sim.auth.probers", "sim.auth.revocations", "sim.auth.workload",

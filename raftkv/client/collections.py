@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgpack
 
+from raftkv.client.core import ClientCore
 from raftkv.client.ranges.groups import Pair
 from raftkv.client.ranges.scan import key_range
 from raftkv.client.rpc.cluster import bad_reply
@@ -26,8 +27,7 @@ from raftkv.protocol.requests.reads import NO_FLAGS, TRACED, TYPED, UNCONFIRMED,
 from raftkv.protocol.requests.watches import WatchChange
 
 if TYPE_CHECKING:
-    from raftkv.client.kv import RaftKV
-    from raftkv.client.txn.transaction import Transaction
+    from raftkv.client.txn.core import TransactionCore
 
 T = TypeVar("T")
 
@@ -61,7 +61,7 @@ class Contents(NamedTuple):
 class Collections:
     """Reads and writes collections with the connections and sessions of `kv`."""
 
-    def __init__(self, kv: RaftKV) -> None:
+    def __init__(self, kv: ClientCore) -> None:
         self._kv = kv
         self._cluster = kv._cluster
 
@@ -71,7 +71,7 @@ class Collections:
         """Like `RaftKV.scan`, but in batches, and with collections."""
         return self._kv._scanner(key_range(prefix, after=after), is_typed=True).batches(None)
 
-    async def get(self, key: bytes, txn: Transaction | None = None) -> Value | None:
+    async def get(self, key: bytes, txn: TransactionCore | None = None) -> Value | None:
         """Like `RaftKV.get` or `txn.get`, but return a `Collection` instead of raising WrongType."""
         key = as_key(key)
         if txn is not None:
@@ -90,7 +90,7 @@ class Collections:
         return version, decode_replies(replies, len(operations))
 
     async def pages(
-        self, key: bytes, version: int, numbers: list[int], txn: Transaction | None = None
+        self, key: bytes, version: int, numbers: list[int], txn: TransactionCore | None = None
     ) -> dict[int, bytes]:
         """Return the first of these pages, and maybe more. Raise Conflict unless the key is still at `version`.
 

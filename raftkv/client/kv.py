@@ -22,7 +22,7 @@ import contextlib
 import copy
 import os
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
@@ -30,14 +30,14 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks, in_halves, items_of
+from raftkv.client.core import ClientCore
 from raftkv.client.multi_get import KEYS_AT_ONCE, MultiGet, decode_entry
 from raftkv.client.ranges.deleting import PrefixDeletion
 from raftkv.client.ranges.groups import PAGE_BYTES_MAX
 from raftkv.client.ranges.names import Name, delimiters_of, name_batches
-from raftkv.client.ranges.scan import Scanner, Tally, key_range, strings_in
+from raftkv.client.ranges.scan import Tally, key_range, strings_in
 from raftkv.client.ranges.selection import OMITTED, prefix_to_change, range_to_delete
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, ClusterView
-from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     Value,
@@ -50,23 +50,21 @@ from raftkv.client.values import (
     expiring,
 )
 from raftkv.machines.commands.base import NO_SESSION
-from raftkv.machines.commands.keys import Clear, KeyWrite
-from raftkv.machines.key_ranges import KeyRange
-from raftkv.machines.slots import key_bytes, shard_of
+from raftkv.machines.commands.keys import Clear
+from raftkv.machines.slots import key_bytes
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.error_texts import CLEARS_RETAINED
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
-from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Get, ReadRequest
+from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Get
 
 if TYPE_CHECKING:
     import ssl
 
+    # Imported where they are used: a program that doesn't use these features starts faster without them.
     from raftkv.client.recipes.kept_key import KeptKey
     from raftkv.client.recipes.lock import Lock
     from raftkv.client.recipes.observers import Leader
     from raftkv.client.snapshots import Snapshot
-
-    # Imported where they are used: a program that uses no transactions starts faster without them.
     from raftkv.client.txn.attempts import Attempts
     from raftkv.client.txn.status import TxnStatus
     from raftkv.client.txn.transaction import Transaction
@@ -78,7 +76,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class RaftKV:
+class RaftKV(ClientCore):
     """The asyncio client of the store, created by `raftkv.connect_async`. It is bound to one event loop.
 
     `controllers` lists "HOST:PORT" addresses. `timeout_s` is the timeout of each request; a scan makes one request per
@@ -94,7 +92,6 @@ class RaftKV:
     `timedelta`.
     """
 
-    _any_replica = False
     _is_pinned = False
     """Whether all reads go to a snapshot."""
 
@@ -115,12 +112,11 @@ class RaftKV:
         if reads not in ("leader", "follower"):
             raise BadRequest(f"reads must be 'leader' or 'follower', not {reads!r}")
         credentials = credentials_of(user, password, cluster_key)
-        self._cluster = Cluster(
+        cluster = Cluster(
             controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials, insecure=insecure
         )
-        self._cluster.traces_keys = trace_keys
-        self._any_replica = reads == "follower"
-        self._flags = FOLLOWER_OK if self._any_replica else NO_FLAGS
+        cluster.traces_keys = trace_keys
+        super().__init__(cluster, any_replica=reads == "follower")
 
     def with_timeout(self, seconds: float | timedelta) -> Self:
         """Return a view of this client with another timeout for each request, as in `kv.with_timeout(0.5).get(key)`.
@@ -420,9 +416,10 @@ class RaftKV:
         but only each batch is atomic. Repeat the call to resume it: targets that equal their sources are skipped.
         `progress` is then as in `count`.
         """
-        from raftkv.client.ranges.copying import Copy
+        from raftkv.client.ranges.copying import run_copy
+        from raftkv.client.txn.copying import Copy
 
-        return await Copy.of(source, target, recursive, overwrite, moves=False).run(self, batches, progress)
+        return await run_copy(self, Copy.of(source, target, recursive, overwrite, moves=False), batches, progress)
 
     async def move(
         self,
@@ -438,9 +435,10 @@ class RaftKV:
 
         A concurrent write under `source` is never lost: it is either moved, or stays where it was written.
         """
-        from raftkv.client.ranges.copying import Copy
+        from raftkv.client.ranges.copying import run_copy
+        from raftkv.client.txn.copying import Copy
 
-        return await Copy.of(source, target, recursive, overwrite, moves=True).run(self, batches, progress)
+        return await run_copy(self, Copy.of(source, target, recursive, overwrite, moves=True), batches, progress)
 
     def snapshot(self) -> Snapshot:
         """Return an atomic, read-only view of all keys, of any size. Use it as a context manager.
@@ -694,11 +692,6 @@ class RaftKV:
             pages = await self._scanner(keys, keys_only).first_pages(shards, None, limit)
         return {shard: (page.pairs, page.last_key) for shard, page in pages.items()}
 
-    async def shard_count(self) -> int:
-        """Return the cluster's number of shards, which never changes."""
-        call = self._cluster.call("the shard map")
-        return (await self._cluster.router.shard_map(call)).shards
-
     # ---- transactions
 
     def transaction(self) -> Transaction:
@@ -787,34 +780,12 @@ class RaftKV:
 
     # ---- inside
 
-    async def _shard_of(self, call: Call, key: bytes) -> int:
-        if call.first is not None:  # its outcome must be judged before anything else can fail
-            return call.first.shard
-        router = self._cluster.router
-        return shard_of(key, len((router.cached_map or await router.shard_map(call)).owners))
-
-    async def _write(self, name: str, command: KeyWrite, result_type: type[T]) -> T:
-        key = command.key
-        call = self._cluster.call(name, key, is_write=True)
-        with self._cluster.span(name, key):
-            return await self._cluster.write(call, await self._shard_of(call, key), command, result_type)
-
-    def _read(self, call: Call, request: ReadRequest, decode: Callable[[Any], T]) -> Coroutine[Any, Any, T]:
-        cluster, shard = self._cluster, request.shard
-        request.flags |= self._flags
-        return cluster.caller.ask(
-            call, lambda call: cluster.router.route(call, shard), request, decode, any_replica=self._any_replica
-        )
-
     def _multi_get(self, keys: list[bytes]) -> MultiGet:
         at_leader = self
         if self._any_replica:
             at_leader = copy.copy(self)
             at_leader._any_replica, at_leader._flags = False, self._flags & ~FOLLOWER_OK
         return MultiGet(self._cluster, self._read, at_leader._read, keys, is_pinned=self._is_pinned)
-
-    def _scanner(self, keys: KeyRange, keys_only: bool = False, is_typed: bool = False) -> Scanner:
-        return Scanner(self._cluster, self._read, keys, keys_only=keys_only, is_typed=is_typed)
 
     async def _put_chunk(
         self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | timedelta | None

@@ -11,35 +11,17 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.ranges.pins import Pins, pin
-from raftkv.client.rpc.retry import Call
+from raftkv.client.pinned import PinnedClient
 from raftkv.client.values import Value, Values
-from raftkv.protocol.errors import BadRequest, SnapshotLost
-from raftkv.protocol.requests.reads import ReadRequest
-
-T = TypeVar("T")
+from raftkv.protocol.errors import BadRequest
 
 
-class _PinnedKV(RaftKV):
-    """A client whose reads go to `pins`. It shares the connections of `kv`, and must not write."""
+class _PinnedKV(PinnedClient, RaftKV):
+    """A `PinnedClient` with the reading methods of `RaftKV`."""
 
     _is_pinned = True
-
-    def __init__(self, kv: RaftKV, pins: Pins) -> None:
-        self._cluster = kv._cluster
-        self.pins = pins
-        self.is_closed = False
-
-    async def _read(self, call: Call, request: ReadRequest, decode: Callable[[Any], T]) -> T:
-        try:
-            return await self.pins.read(call, request, decode)
-        except SnapshotLost:
-            if self.is_closed:
-                raise BadRequest("the snapshot was closed during the read") from None
-            raise
 
 
 class Snapshot:
@@ -94,16 +76,14 @@ class Snapshot:
     async def close(self) -> None:
         """Free the servers' resources. The end of the `with` block does this."""
         if self._pinned is not None:
-            self._pinned.is_closed = True
-            await self._pinned.pins.release()
+            await self._pinned.release()
 
     async def __aenter__(self) -> Snapshot:
         if self._pinned is not None or self._is_being_taken:
             raise BadRequest("the snapshot has already been taken; call `snapshot()` for a new one")
         self._is_being_taken = True
         try:
-            with self._kv._cluster.span("snapshot"):
-                self._pinned = _PinnedKV(self._kv, await pin(self._kv._cluster))
+            self._pinned = await _PinnedKV.take(self._kv)
         finally:
             self._is_being_taken = False
         return self

@@ -15,7 +15,7 @@ from raftkv.cli.output.printers import Printer
 from raftkv.client.admin.losses import Forecast
 from raftkv.client.admin.members import MemberChange
 from raftkv.client.ranges.names import Name, delimiters_of
-from raftkv.client.txn.transaction import TxnPhase
+from raftkv.client.txn.core import TxnPhase
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Aborted, CasMismatch, RaftKVError, Unavailable, VersionMismatch

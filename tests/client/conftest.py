@@ -22,9 +22,9 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         assert defaults is not None
         monkeypatch.setitem(defaults, "timeout_s", NEVER_S)
     for name in (
-        "direct.READ_ATTEMPT_S",
-        "direct.WRITE_ATTEMPT_S",
-        "direct.DIAL_TIMEOUT_S",
+        "rpc.direct.READ_ATTEMPT_S",
+        "rpc.direct.WRITE_ATTEMPT_S",
+        "rpc.direct.DIAL_TIMEOUT_S",
         "rpc.calls.DIAL_TIMEOUT_S",
         "rpc.calls.CONNECT_TIMEOUT_S",
         "rpc.pool.CONNECT_TIMEOUT_S",

@@ -7,7 +7,7 @@ import pytest
 from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
 from raftkv.client.txn.attempts import OPTIMISTIC_MAX
-from raftkv.client.txn.transaction import TxnPhase
+from raftkv.client.txn.core import TxnPhase
 from raftkv.protocol.errors import BadRequest, LockLost, Unavailable
 from raftkv.sim.cluster import shards_of
 from tests.client.contention import increment

@@ -26,8 +26,8 @@ DATA_CALLS = sorted({name for name in vars(raftkv.SyncRaftKV) if not name.starts
 
 
 def members(kind):
-    """Return the public methods of a class, and the getters of its properties, by name."""
-    return {name: getattr(found, "fget", found) for name, found in vars(kind).items() if not name.startswith("_")}
+    """Return the public methods of a class and its bases, and the getters of their properties, by name."""
+    return {name: getattr(found, "fget", found) for name, found in inspect.getmembers(kind) if not name.startswith("_")}
 
 
 def signature(function):

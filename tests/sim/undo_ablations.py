@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace as replace_fields
 
 from raftkv.client import kv
+from raftkv.client.core import ClientCore
 from raftkv.client.kv import RaftKV
 from raftkv.client.undo import prefixes
 from raftkv.client.undo.changes import check_floor
@@ -112,7 +113,7 @@ def earlier_changes_of_the_key_ignored(patch: pytest.MonkeyPatch) -> None:
 def trimmed_parts_ignored(patch: pytest.MonkeyPatch) -> None:
     fill = UndoPlan._fill
 
-    async def fill_untrimmed(self: UndoPlan, cut: UndoCut, pinned: RaftKV, journal: Journal) -> None:
+    async def fill_untrimmed(self: UndoPlan, cut: UndoCut, pinned: ClientCore, journal: Journal) -> None:
         for state in journal.states.values():
             state.trimmed_txn_ms = 0
         await fill(self, cut, pinned, journal)
@@ -163,10 +164,10 @@ def live_journals(patch: pytest.MonkeyPatch) -> None:
     """The plan reads the journals and the values without a snapshot."""
     make = UndoPlan.make
 
-    async def make_live(self: UndoPlan, pinned: RaftKV, with_ttl: bool) -> None:
+    async def make_live(self: UndoPlan, pinned: ClientCore, with_ttl: bool) -> None:
         async def read(call: Any, request: Any, decode: Any) -> Any:
             if isinstance(request, Gets):
-                return [await self._kv.get(key) for key in request.keys]
+                return [await cast("RaftKV", self._kv).get(key) for key in request.keys]
             return await self._kv._read(call, request, decode)
 
         live = copy(pinned)
@@ -178,7 +179,7 @@ def live_journals(patch: pytest.MonkeyPatch) -> None:
 
 def versions_not_validated(patch: pytest.MonkeyPatch) -> None:
     async def commit(self: UndoPlan, steps: list[Step]) -> int:
-        async with self._kv.transaction() as txn:
+        async with cast("RaftKV", self._kv).transaction() as txn:
             for step in steps:
                 await (txn.delete(step.key) if step.target is None else txn.put(step.key, step.target))
         return len(steps)

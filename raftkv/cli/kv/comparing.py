@@ -68,17 +68,13 @@ async def _with_prefix(session: Session, call: Call) -> AsyncGenerator[Differenc
             text = describe(error, controllers=other.settings.controllers)
             raise LocalFailure(f"{call}: context {other.settings.cluster}: {text}", exit_code_of(error)) from None
         old, new = Side.scanned(here, call.words[0]), Side.scanned(there, call.words[-1])
-        if old.prefix and not await _has_keys(here, old.prefix) and not await _has_keys(there, new.prefix):
+        if old.prefix and not await here._kv._has_keys(old.prefix) and not await there._kv._has_keys(new.prefix):
             hint_at_glob(session, old.prefix)
             raise LocalFailure(f"{call}: neither side has a key, so nothing was compared", ExitCode.NOT_FOUND)
         async for batch in await stack.enter_async_context(aclosing(matches(old, new, skips_equal=True))):
             for match in batch:
                 if not await is_equal(old, new, match):
                     yield Difference(*match)
-
-
-async def _has_keys(collections: Collections, prefix: bytes) -> bool:
-    return bool([key async for key, _ in collections._kv.scan(prefix, limit=1, keys_only=True)])
 
 
 async def _with_file(session: Session, call: Call) -> AsyncGenerator[Difference, None]:

@@ -23,7 +23,7 @@ from raftkv.protocol.limits import KEY_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
-    from raftkv.client.ranges.copying import Copy, Step
+    from raftkv.client.txn.copying import Copy, Step
 
 
 async def copy_keys(session: Session, call: Call) -> Result:
@@ -60,7 +60,7 @@ async def _check_separators(session: Session, call: Call, copy: Copy) -> None:
 
 
 def _copy_of(session: Session, call: Call) -> Copy:
-    from raftkv.client.ranges.copying import Copy
+    from raftkv.client.txn.copying import Copy
 
     name, (source, target), option = call.command.name, call.words, call.options.get
     if (empty := database_prefix(call)) in (source, target):
@@ -76,7 +76,7 @@ def _copy_of(session: Session, call: Call) -> Copy:
 
 
 async def _atomic(session: Session, call: Call, copy: Copy) -> list[Step]:
-    from raftkv.client.ranges.copying import IN_BATCHES
+    from raftkv.client.txn.copying import IN_BATCHES
 
     kv, txn = session.kv(call.options), session.open_transaction(call.options)
     dry_run = bool(call.options.get("dry_run"))

@@ -27,8 +27,9 @@ from raftkv.client.blocking.waiting import caller_id
 from raftkv.client.ranges.scan import key_range, strings_in
 from raftkv.client.ranges.selection import OMITTED
 from raftkv.client.txn.attempts import Attempts
+from raftkv.client.txn.core import TxnPhase
 from raftkv.client.txn.scanned import ScanOptions
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value, Values, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.requests.reads import TYPED

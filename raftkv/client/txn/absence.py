@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from os.path import commonprefix
-from typing import TYPE_CHECKING
 
+from raftkv.client.txn.core import TransactionCore
 from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.revisions import ABSENT_MARK
@@ -12,13 +12,10 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.cluster_versions import RANGES_VERSION
 from raftkv.protocol.limits import KEY_BYTES_MAX
 
-if TYPE_CHECKING:
-    from raftkv.client.txn.transaction import Transaction
-
 RANGE_KEYS_MIN = 64
 
 
-def assume_absent(txn: Transaction, *, may_scan: bool) -> None:
+def assume_absent(txn: TransactionCore, *, may_scan: bool) -> None:
     """Make the commit fail with a Conflict if a written key exists. `txn` has read nothing, and writes in one shard.
 
     With `may_scan`, keys that were written in order are checked as one empty range, which costs each replica one seek

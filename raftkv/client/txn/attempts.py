@@ -22,10 +22,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from raftkv.client.core import ClientCore
 from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import Cluster, ReadAt
 from raftkv.client.rpc.deadlines import task_deadline
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.core import TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
 from raftkv.protocol.limits import TXN_KEYS_MAX
@@ -151,6 +153,12 @@ class Attempts:
     async def _pause(self) -> None:
         pause_s = min(PAUSE_S_MAX, PAUSE_S_MIN * 2 ** min(self._failures, 10))
         await asyncio.sleep(pause_s * (0.5 + self._cluster.rng.random() / 2))
+
+
+async def transact(kv: ClientCore, body: Callable[[Transaction], Awaitable[T]]) -> T:
+    """Like `RaftKV.run_transaction`, for modules that have only the client's core."""
+    with kv._cluster.span("run_transaction", nests=True):
+        return await run_transaction(Attempts(kv._cluster, kv._read), body)
 
 
 async def run_transaction(attempts: Attempts, body: Callable[[Transaction], Awaitable[T]]) -> T:

@@ -6,10 +6,11 @@ A collection is written as the operations that build it. Its elements must be in
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from raftkv.client.collections import Collections
-from raftkv.client.kv import RaftKV
+from raftkv.client.core import ClientCore
+from raftkv.client.txn.core import TransactionCore
 from raftkv.client.values import Collection, Value, as_key, as_ttl_ms, as_value, expiring
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding
@@ -19,27 +20,24 @@ from raftkv.protocol.errors import BadRequest, TooLarge, show
 from raftkv.protocol.limits import TXN_BYTES_MAX
 from raftkv.protocol.parts import WireItem
 
-if TYPE_CHECKING:
-    from raftkv.client.txn.transaction import Transaction
-
 ELEMENTS_MAX = WORK_BYTES_MAX // ELEMENT_WORK_BYTES
 """A field and its value count as two elements, and so do a member and its score."""
 BY_EXPORT = "no transaction can write a collection of this size: use raftkv-kv's `export --format jsonl` and `import`"
 
 
-class _Reader(RaftKV):
+class _Reader(ClientCore):
     """A client that reads where a transaction does, which may be a snapshot."""
 
-    def __init__(self, txn: Transaction) -> None:
-        self._cluster = txn._cluster
+    def __init__(self, txn: TransactionCore) -> None:
+        super().__init__(txn._cluster)
         self._read = txn._read_at  # type: ignore[method-assign, assignment]
 
 
-def collections_of(txn: Transaction) -> Collections:
+def collections_of(txn: TransactionCore) -> Collections:
     return Collections(_Reader(txn))
 
 
-async def with_elements(txn: Transaction, values: Mapping[bytes, Value]) -> dict[bytes, Value]:
+async def with_elements(txn: TransactionCore, values: Mapping[bytes, Value]) -> dict[bytes, Value]:
     """Return the values that `txn` has read, with the elements of collections. Raise Conflict or TooLarge."""
     loaded, elements, size_bytes = dict(values), 0, 0
     for key, found in values.items():
@@ -56,7 +54,7 @@ async def with_elements(txn: Transaction, values: Mapping[bytes, Value]) -> dict
     return loaded
 
 
-def replace(txn: Transaction, values: Mapping[bytes, Value | None], *, dry_run: bool = False) -> None:
+def replace(txn: TransactionCore, values: Mapping[bytes, Value | None], *, dry_run: bool = False) -> None:
     """Write all values, or raise TooLarge and write none. None deletes a key.
 
     Each value keeps its remaining TTL. Its expiry time would only be valid on the clock of its own shard.

@@ -8,10 +8,11 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from raftkv.client.core import ClientCore
 from raftkv.client.ranges.groups import REQUESTS_AT_ONCE
 from raftkv.client.ranges.scan import check_limit, key_range
 from raftkv.client.tasks import gather_ordered
@@ -31,9 +32,6 @@ from raftkv.protocol.replies.journals import (
 )
 from raftkv.protocol.requests.reads import NO_FLAGS, TYPED, Get, ReadJournal
 from raftkv.protocol.runtime.wall_clock import wall_clock
-
-if TYPE_CHECKING:
-    from raftkv.client.kv import RaftKV
 
 Time = datetime | timedelta | float
 """A point in time: a `datetime` with a time zone, a `timedelta` that means so long ago, or Unix seconds."""
@@ -104,7 +102,7 @@ class Reader:
     `unrecorded` is that of `JournalPage`, for all pages so far.
     """
 
-    def __init__(self, kv: RaftKV, request: ReadJournal) -> None:
+    def __init__(self, kv: ClientCore, request: ReadJournal) -> None:
         self._kv = kv
         self.request = request
         self.has_more = True
@@ -126,12 +124,12 @@ class Reader:
         return []
 
 
-async def shards_of(kv: RaftKV, prefix: bytes) -> Sequence[int]:
+async def shards_of(kv: ClientCore, prefix: bytes) -> Sequence[int]:
     return await kv._scanner(key_range(prefix)).shards()
 
 
 async def changes(
-    kv: RaftKV, prefix: bytes | str, key: bytes | str | None, since: Time | None, limit: int | None
+    kv: ClientCore, prefix: bytes | str, key: bytes | str | None, since: Time | None, limit: int | None
 ) -> AsyncGenerator[list[PastChange], None]:
     """Yield the results of `RaftKV.changes` in batches."""
     check_limit(limit)
@@ -154,7 +152,7 @@ async def changes(
             left -= len(batch)
 
 
-async def _first_requests(kv: RaftKV, prefix: bytes, since_us: int) -> list[ReadJournal]:
+async def _first_requests(kv: ClientCore, prefix: bytes, since_us: int) -> list[ReadJournal]:
     """An empty prefix stands for all that is retained."""
     shards = await shards_of(kv, prefix)
     rules = await read_rules(kv, prefix, shards)
@@ -204,7 +202,7 @@ def _past_change(record: JournalRecord) -> PastChange:
 # ---- one key
 
 
-async def _current(kv: RaftKV, key: bytes) -> tuple[int, Value | None]:
+async def _current(kv: ClientCore, key: bytes) -> tuple[int, Value | None]:
     """Return the key's shard, and its value of any type."""
     shard = shard_of(key, await kv.shard_count())
     found, _ = await kv._read(kv._cluster.call("get", key), Get(TYPED, shard, key), decode_value)
@@ -212,7 +210,7 @@ async def _current(kv: RaftKV, key: bytes) -> tuple[int, Value | None]:
 
 
 async def key_reader(
-    kv: RaftKV, key: bytes, *, since_us: int = 0, version: int = 0
+    kv: ClientCore, key: bytes, *, since_us: int = 0, version: int = 0
 ) -> tuple[Value | None, int, Reader]:
     """Return the key's value, its leader's Unix time, and a reader of the changes so far. Raise NotRetained."""
     shard, found = await _current(kv, key)
@@ -240,7 +238,7 @@ async def changes_back_to(reader: Reader, version: int) -> AsyncGenerator[Journa
     raise NotRetained.suggesting(Remedy(f"{subject} is not retained", "raftkv-kv changes --key", effect))
 
 
-async def get_at_version(kv: RaftKV, key: bytes, version: int) -> Value:
+async def get_at_version(kv: ClientCore, key: bytes, version: int) -> Value:
     check_old_version(version, "at_version")
     _, found = await _current(kv, key)
     if found is None or found.version != version:

@@ -9,14 +9,18 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.client.batches import BATCH_BYTES, BulkWrite
+from raftkv.client.core import ClientCore
+from raftkv.client.pinned import PinnedClient
 from raftkv.client.ranges.scan import Tally, key_range
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.txn.attempts import transact
+from raftkv.client.txn.core import TransactionCore
 from raftkv.client.undo.changes import Reader, Time, as_unix_us, check_floor, first_request, now_us, shards_of
 from raftkv.client.undo.cut import AFTER, History, UndoCut, blob
 from raftkv.client.undo.rules import Journal, read_rules, select
@@ -36,10 +40,6 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, NUMBER_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX
 from raftkv.protocol.requests.reads import TYPED, Gets
-
-if TYPE_CHECKING:
-    from raftkv.client.kv import RaftKV
-    from raftkv.client.txn.transaction import Transaction
 
 SHARDS_AT_ONCE = 8
 BATCH_KEYS = 1_000
@@ -71,7 +71,9 @@ class Undone(NamedTuple):
 class UndoPlan:
     """The writes that undo the changes of `prefix` from `since_us` to `until_us`. Use `Planning` to create it."""
 
-    def __init__(self, kv: RaftKV, database: sqlite3.Connection, prefix: bytes, since_us: int, until_us: int) -> None:
+    def __init__(
+        self, kv: ClientCore, database: sqlite3.Connection, prefix: bytes, since_us: int, until_us: int
+    ) -> None:
         self.prefix = prefix
         self.since_us = since_us
         self.until_us = until_us
@@ -120,7 +122,7 @@ class UndoPlan:
 
     # ---- planning
 
-    async def make(self, pinned: RaftKV, with_ttl: bool) -> None:
+    async def make(self, pinned: ClientCore, with_ttl: bool) -> None:
         prefix = self.prefix
         shards = await shards_of(pinned, prefix)
         journal = select(await read_rules(pinned, prefix, shards), prefix, shards)
@@ -148,7 +150,7 @@ class UndoPlan:
 
         await gather_ordered(map(plan, shards), SHARDS_AT_ONCE)
 
-    async def _fill(self, cut: UndoCut, pinned: RaftKV, journal: Journal) -> None:
+    async def _fill(self, cut: UndoCut, pinned: ClientCore, journal: Journal) -> None:
         """Read the period's changes, and all that their transactions changed earlier. Raise NotRetained if in doubt."""
         requests = [first_request(shard, journal.prefix, self.prefix, self.since_us) for shard in self._shards]
         readers = [Reader(pinned, request) for request in requests]
@@ -175,7 +177,7 @@ class UndoPlan:
                 "be retained, and undoing the rest could split it; choose a later start"
             )
 
-    async def _find_edits(self, cut: UndoCut, pinned: RaftKV) -> None:
+    async def _find_edits(self, cut: UndoCut, pinned: ClientCore) -> None:
         """Add the collections that may have been edited. This lists the keys of shards with unrecorded revisions."""
         lowest = {shard: revision for shard, revision in self._unrecorded.items() if revision}
         count = await pinned.shard_count()
@@ -240,7 +242,7 @@ class UndoPlan:
     async def _commit(self, steps: list[Step]) -> int:
         is_first = True
 
-        async def body(txn: Transaction) -> None:
+        async def body(txn: TransactionCore) -> None:
             nonlocal is_first
             if is_first:  # the commit validates these versions; a retry finds out which one is wrong, if any
                 is_first = False
@@ -260,7 +262,7 @@ class UndoPlan:
             )
 
         if steps:
-            await self._kv.run_transaction(body)
+            await transact(self._kv, body)
         return len(steps)
 
 
@@ -277,7 +279,7 @@ class Planning:
     This is no generator, because a loop's shutdown would finalize it before a generator that yields inside its block.
     """
 
-    def __init__(self, kv: RaftKV, prefix: bytes | str, since: Time, until: Time | None, with_ttl: bool) -> None:
+    def __init__(self, kv: ClientCore, prefix: bytes | str, since: Time, until: Time | None, with_ttl: bool) -> None:
         self._kv = kv
         self._prefix = as_key(prefix, "prefix")
         self._since_us = as_unix_us(since, "since")
@@ -290,8 +292,11 @@ class Planning:
         self._database = sqlite3.connect("", check_same_thread=False)  # the blocking client changes threads
         try:
             plan = UndoPlan(self._kv, self._database, self._prefix, self._since_us, self._until_us)
-            async with self._kv.snapshot() as snapshot:
-                await plan.make(snapshot._view, self._with_ttl)
+            pinned = await PinnedClient.take(self._kv)
+            try:
+                await plan.make(pinned, self._with_ttl)
+            finally:
+                await pinned.release()
         except BaseException as error:
             await self.__aexit__(type(error), error, None)
             raise

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from raftkv.client.batches import BulkWrite
+from raftkv.client.core import ClientCore
 from raftkv.client.ranges.groups import REQUESTS_AT_ONCE
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.deadlines import as_seconds
@@ -22,9 +23,6 @@ from raftkv.protocol.errors import BadRequest, Busy, NotRetained, TooLarge, show
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, RETAINED_PREFIX_BYTES_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN
 from raftkv.protocol.replies.journals import RuleState, ShardRules
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadRules
-
-if TYPE_CHECKING:
-    from raftkv.client.kv import RaftKV
 
 T = TypeVar("T")
 
@@ -67,7 +65,7 @@ def decoded(kind: type[T], body: Any) -> T:
         raise bad_reply("a read of a journal") from None
 
 
-async def retain(kv: RaftKV, prefix: bytes, keep_s: float | timedelta | None) -> bool:
+async def retain(kv: ClientCore, prefix: bytes, keep_s: float | timedelta | None) -> bool:
     """See `RaftKV.retain`, and `machines/shardkv/changes/journals.py` for the two rounds."""
     keep_ms = 0 if keep_s is None else _as_keep_ms(keep_s)
     if len(prefix) > RETAINED_PREFIX_BYTES_MAX:
@@ -102,7 +100,7 @@ def _as_keep_ms(keep_s: float | timedelta) -> int:
     return round(keep_ms)
 
 
-async def read_rules(kv: RaftKV, prefix: bytes, shards: Sequence[int]) -> dict[bytes, States]:
+async def read_rules(kv: ClientCore, prefix: bytes, shards: Sequence[int]) -> dict[bytes, States]:
     """Return the rules that overlap the prefix in any of these shards, by their prefixes."""
     owners = (await kv._cluster.router.shard_map(kv._cluster.call("retention rules"))).owners
     found: dict[bytes, States] = {}
@@ -128,7 +126,7 @@ def _missing(states: States, shards: Sequence[int]) -> tuple[int, ...]:
     return tuple(shard for shard in shards if shard not in states or not states[shard].floor_us)
 
 
-async def retentions(kv: RaftKV, prefix: bytes) -> list[Retention]:
+async def retentions(kv: ClientCore, prefix: bytes) -> list[Retention]:
     shards, found = range(await kv.shard_count()), []
     for rule, states in (await read_rules(kv, prefix, shards)).items():
         missing, times_ms = _missing(states, shards), {state.keep_ms for state in states.values()}
@@ -138,7 +136,7 @@ async def retentions(kv: RaftKV, prefix: bytes) -> list[Retention]:
     return found
 
 
-async def longest_times_s(kv: RaftKV, prefix: bytes) -> dict[bytes, float]:
+async def longest_times_s(kv: ClientCore, prefix: bytes) -> dict[bytes, float]:
     """Return each overlapping rule's longest time in any shard. Setting a shorter one deletes old values."""
     rules = await read_rules(kv, prefix, range(await kv.shard_count()))
     return {rule: max(state.keep_ms for state in states.values()) / 1000 for rule, states in rules.items()}

@@ -6,8 +6,10 @@ needs consent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from raftkv.client import writes
+from raftkv.client.core import ClientCore
 from raftkv.client.undo.changes import Reader, changes_back_to, check_old_version, key_reader, now_us
 from raftkv.client.undo.rules import IN_BACKUPS
 from raftkv.client.values import Collection, ExpiringValue, Value
@@ -23,9 +25,6 @@ from raftkv.protocol.replies.journals import (
     JournalRecord,
 )
 from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE
-
-if TYPE_CHECKING:
-    from raftkv.client.kv import RaftKV
 
 REMOVALS = (DELETE, EXPIRE)
 _ABSENCES = (WAS_ABSENT, WAS_EXPIRED)
@@ -117,7 +116,7 @@ class Span:
         return "ttl" if self.was_absent or is_shortened or value is None or target is None else step
 
 
-async def plan_key(kv: RaftKV, key: bytes, to_version: int | None, with_ttl: bool) -> Step:
+async def plan_key(kv: ClientCore, key: bytes, to_version: int | None, with_ttl: bool) -> Step:
     """Plan `RaftKV.undo`. Raise NotRetained, UndoRefused or UndoConflict."""
     if to_version is not None:
         check_old_version(to_version, "to_version")
@@ -166,16 +165,16 @@ async def _expired(reader: Reader, key: bytes, leader_us: int) -> RaftKVError:
     return NotRetained.suggesting(Remedy(problem, "raftkv-kv changes --key", "lists earlier values"))
 
 
-async def write_key(kv: RaftKV, step: Step) -> Value | None:
+async def write_key(kv: ClientCore, step: Step) -> Value | None:
     """Apply a step, and return the key's new value. Raise UndoConflict."""
     if not step.is_needed:
         current, _ = step.sides()
         return current
     try:
         if step.target is None:
-            await kv.delete(step.key, if_version=step.version)
+            await kv._write(*writes.delete(step.key, step.version))
             return None
-        version = await kv.put(step.key, step.target, if_version=step.version, ttl_s=step.target_ttl_s)
+        version = await kv._write(*writes.put(step.key, step.target, step.version, step.target_ttl_s, None, False))
     except VersionMismatch:
         raise UndoConflict([step.key]) from None
     return _value(step.target, version, step.target_deadline_us)

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from raftkv.client.txn.advisory_locks import Found
-from raftkv.client.txn.transaction import KEYS_AT_ONCE, Transaction
+from raftkv.client.txn.core import KEYS_AT_ONCE
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value
 from raftkv.protocol.errors import RaftKVError
 from raftkv.redis.wire.parser import Request

@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 from raftkv.client.collections import Collections
 from raftkv.client.recipes.kept_key import KeptKey
 from raftkv.client.rpc.cluster import ReadAt
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.core import TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.collections.operations import LIST_PUSH
 from raftkv.protocol.errors import Aborted, Conflict, RaftKVError
 from raftkv.sim.check.calls import Call, State, can_order

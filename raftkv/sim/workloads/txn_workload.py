@@ -21,8 +21,9 @@ from typing import Protocol
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.txn.coordinators import Driver
+from raftkv.client.txn.core import TxnPhase
 from raftkv.client.txn.status import TxnStatus
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.client.values import Value
 from raftkv.protocol.errors import Aborted, OutcomeUnknown, RaftKVError
 from raftkv.protocol.replies.transactions import State

@@ -16,7 +16,7 @@ from raftkv.cli.interpreter.parsing import parse
 from raftkv.cli.interpreter.session import Session
 from raftkv.cli.interpreter.words import split_words
 from raftkv.cli.shell.prompt import prompt_pieces
-from raftkv.client.txn.transaction import TxnPhase
+from raftkv.client.txn.core import TxnPhase
 from raftkv.protocol.error_details import Details
 from raftkv.protocol.errors import Aborted, Busy, CommitUnknown, Conflict, Timeout
 from tests.cli.fakes import FakeValue, Shell

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from raftkv.client.kv import RaftKV
+from raftkv.client.txn.core import TxnPhase
 from raftkv.client.txn.status import TxnStatus
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import apply_and_reset, first, on_verb

@@ -12,7 +12,8 @@ import pytest
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import replicas
 from raftkv.client.txn import coordinators
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.core import TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, CommitUnknown, Conflict, RaftKVError, Timeout, Unavailable

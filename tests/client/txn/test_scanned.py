@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 
 from raftkv.client.collections import Collections
 from raftkv.client.ranges.scan import has_tag, key_range
-from raftkv.client.txn import scanned
-from raftkv.client.txn import transaction as transactions
+from raftkv.client.txn import core, scanned
 from raftkv.client.txn.attempts import OPTIMISTIC_MAX
 from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.machines import rules
@@ -82,7 +81,7 @@ def run():
 
 
 def lower(monkeypatch, name, value):
-    for module in (transactions, scanned, rules):
+    for module in (core, scanned, rules):
         if hasattr(module, name):
             monkeypatch.setattr(module, name, value)
 

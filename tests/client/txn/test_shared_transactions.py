@@ -9,7 +9,8 @@ import pytest
 
 from raftkv.client.blocking.clients import SyncRaftKV
 from raftkv.client.kv import RaftKV
-from raftkv.client.txn.transaction import Transaction, TxnPhase
+from raftkv.client.txn.core import TxnPhase
+from raftkv.client.txn.transaction import Transaction
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, RaftKVError
 from raftkv.protocol.messages import Verb
 from tests.acceptance.kv_rig import Rig

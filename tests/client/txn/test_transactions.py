@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from raftkv.client.rpc import replicas
-from raftkv.client.txn import locking
-from raftkv.client.txn import transaction as transactions
-from raftkv.client.txn.transaction import TxnPhase
+from raftkv.client.txn import locking, transaction
+from raftkv.client.txn.core import TxnPhase
 from raftkv.client.values import Value
 from raftkv.machines.shardkv.transactions.locks import LOCK_MS
 from raftkv.machines.txids import make_txid
@@ -440,7 +439,7 @@ def test_whoever_waits_is_told_that_it_lost_another_lock() -> None:
 
 def test_age_counts_from_the_first_lock_by_a_fresh_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who has known the map time for long takes no lock from whoever locked since."""
-    monkeypatch.setattr(transactions, "AGE_STEP_S", 0.05)
+    monkeypatch.setattr(transaction, "AGE_STEP_S", 0.05)
 
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster, timeout_s=1.0) as idle, client(cluster, seed=2) as kv:
@@ -449,7 +448,7 @@ def test_age_counts_from_the_first_lock_by_a_fresh_cluster_time(monkeypatch: pyt
             cluster.tick(5_000)
             holder = await kv.transaction().begin()
             await holder.lock(A)
-            await asyncio.sleep(2 * transactions.AGE_STEP_S)
+            await asyncio.sleep(2 * transaction.AGE_STEP_S)
             with pytest.raises(Locked):
                 await late.lock(A)
             await holder.put(A, b"1")
