@@ -17,6 +17,8 @@ from raftkv.daemons.coordinator.floor_wait import floor_obstacle
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.monitoring.inspection.events import EventLog
+from raftkv.daemons.monitoring.inspection.slow_log import SlowLog
+from raftkv.daemons.monitoring.inspection.traces import Clock
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.remote.controller_view import ControllerView
 from raftkv.daemons.replica.backups import Backups
@@ -70,6 +72,8 @@ class Member:
         guard: Guard,
         view: ControllerView,
         events: EventLog,
+        slow_log: SlowLog,
+        clock: Clock | None,
         tasks: Tasks,
         rng: random.Random,
         failpoints: Failpoints,
@@ -87,7 +91,10 @@ class Member:
         self._peers = peers
         self._kv = machine if isinstance(machine, KvMachine) else None
         raft = _raft_of(options, store, rng)
-        self.replica = replica = Replica(options, raft, store, machine, peers.group(), tasks, events, fatal)
+        self.replica = replica = Replica(
+            options, raft, store, machine, peers.group(), tasks, events, fatal, slow_log.add_sync, clock
+        )
+        slow_log.use_timeline(replica.timeline)
         context = Context(options, replica, view, tasks, rng, failpoints)
         self.role: Role
         if isinstance(machine, ShardMapMachine):

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.monitoring.inspection.slow_log import RECORDS_DEFAULT, SlowLog
+from raftkv.daemons.monitoring.inspection.slow_log import RECORDS_DEFAULT
 from raftkv.daemons.remote.control import known_controllers
 from raftkv.daemons.remote.group_calls import named_client
 from raftkv.daemons.server.access.node import node_key
@@ -39,11 +39,7 @@ from raftkv.redis.wire.parser import Request
 from raftkv.redis.wire.replies import Refusal
 
 if TYPE_CHECKING:
-    from raftkv.daemons.options import DaemonOptions
-    from raftkv.daemons.server.access.logins import Logins
-    from raftkv.daemons.tasks import Tasks
-    from raftkv.machines.shardkv.machine import KvMachine
-    from raftkv.storage.store import Store
+    from raftkv.daemons.gateway import GatewayContext
 
 BROADCAST_TIMEOUT_S = 1.0
 ID_BITS = 48
@@ -59,24 +55,18 @@ class Gateway:
 
     def __init__(
         self,
-        options: DaemonOptions,
-        machine: KvMachine,
-        store: Store,
-        logins: Logins,
-        slow_log: SlowLog,
-        tasks: Tasks,
-        rng: random.Random,
-        pid: int,
+        context: GatewayContext,
         launch_worker: Launch,
         answer_broadcast: Callable[[Gateway, Request], Any],
         answer_worker: Callable[[Gateway, WorkerJob, Ask | Lacks], Awaitable[Any]],
     ) -> None:
-        self.options = options
-        self.machine = machine
-        self.logins = logins
-        self.slow_log = slow_log
-        self.tasks = tasks
-        self.pid = pid
+        self.options = options = context.options
+        self.machine = machine = context.machine
+        self.logins = logins = context.logins
+        self.slow_log = context.slow_log
+        self.tasks = tasks = context.tasks
+        self.pid = context.pid
+        store, rng = context.store, context.rng
         self._answer_broadcast = answer_broadcast
         self.now_s = asyncio.get_running_loop().time
         self.started_s = self.now_s()

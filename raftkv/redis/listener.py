@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import socket
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from raftkv.daemons.server.access.logins import name_of
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.transport.connection import accepting
@@ -32,15 +31,12 @@ from raftkv.redis.wire.parser import Request
 from raftkv.redis.wire.replies import SYNTAX, Refusal
 
 if TYPE_CHECKING:
-    from raftkv.daemons.monitoring.inspection.slow_log import SlowLog
-    from raftkv.daemons.options import DaemonOptions
+    from raftkv.daemons.gateway import GatewayContext
     from raftkv.daemons.server.access.logins import Logins
-    from raftkv.daemons.tasks import Tasks
-    from raftkv.machines.shardkv.machine import KvMachine
+    from raftkv.daemons.shardkv.role import ShardKvRole
+    from raftkv.protocol.replies.inspection import ConnectedClient
     from raftkv.protocol.replies.nodes import Origin
-    from raftkv.protocol.transport.holdings import Holdings
-    from raftkv.protocol.transport.strangers import Strangers
-    from raftkv.storage.store import Store
+    from raftkv.protocol.requests.gateway import GatewayRequest
 
 SHARE_INTERVAL_S = 0.25
 FORWARDED_STRANGERS_MAX = 512
@@ -57,26 +53,15 @@ _BROADCASTS = {
 
 
 class RedisListener:
-    """Accepts the Redis clients of one daemon. `holdings` limits their memory together with that of native clients."""
+    """Accepts the Redis clients of one daemon. It is the daemon's `DaemonGateway`, and this class is the factory.
 
-    def __init__(
-        self,
-        options: DaemonOptions,
-        machine: KvMachine,
-        store: Store,
-        logins: Logins,
-        slow_log: SlowLog,
-        tasks: Tasks,
-        rng: random.Random,
-        pid: int,
-        holdings: Holdings,
-        launch_worker: Launch | None = None,
-    ) -> None:
-        launch = launch_worker or ProcessWorker.launch
-        self.gateway = Gateway(
-            options, machine, store, logins, slow_log, tasks, rng, pid, launch, _answer_broadcast, _answer_worker
-        )
-        self._holdings = holdings
+    The simulator passes its own `launch_worker` for the processes in which scripts run.
+    """
+
+    def __init__(self, context: GatewayContext, launch_worker: Launch | None = None) -> None:
+        self.gateway = Gateway(context, launch_worker or ProcessWorker.launch, _answer_broadcast, _answer_worker)
+        self._holdings = context.holdings
+        self._strangers = context.strangers
         self._server: asyncio.Server | None = None
         self._lent: list[socket.socket] = []
         self._shared: list[asyncio.Server] = []
@@ -84,27 +69,33 @@ class RedisListener:
         self._forwarded: list[RedisConnection] = []
         """The clients of other nodes that may not have logged in yet, oldest first."""
 
-    async def listen(self, strangers: Strangers | None = None) -> None:
+    async def listen(self) -> None:
         """Begin to accept clients. Raise OSError if the address can't be used."""
         gateway = self.gateway
         assert gateway.options.redis_listen is not None
-        self._server = await listen(
-            partial(self._accept, strangers), *parse_address(gateway.options.redis_listen), backlog()
-        )
+        self._server = await listen(self._accept, *parse_address(gateway.options.redis_listen), backlog())
         gateway.tasks.start(gateway.local.watch_log(gateway.options.redis_timeout_s), "redis-log")
         gateway.tasks.start(gateway.bus.watch(), "redis-bus")
         gateway.tasks.start(gateway.pool.watch(), "redis-pool")
         if gateway.nodes is not None:
             gateway.tasks.start(gateway.nodes.watch(), "redis-nodes")
+        if gateway.options.supervision is not None:
+            gateway.tasks.start(self._share(), "redis-port")
 
-    async def share(self, strangers: Strangers | None) -> None:
+    def use_role(self, role: ShardKvRole) -> None:
+        self.gateway.local.role = role
+
+    def handle(self, request: GatewayRequest) -> Any:
+        return self.gateway.bus.handle(request)
+
+    async def _share(self) -> None:
         """Accept clients from the sockets that the node lends (`node/redis_port.py`), while this daemon `is_able`."""
         while True:
             await asyncio.sleep(SHARE_INTERVAL_S)
             if not self.is_able:
                 self.borrow([])
             while self._lent:
-                server = await serve(partial(self._accept, strangers), self._lent.pop(), backlog())
+                server = await serve(self._accept, self._lent.pop(), backlog())
                 self._shared.append(server)
 
     def borrow(self, sockets: Sequence[socket.socket]) -> None:
@@ -136,8 +127,9 @@ class RedisListener:
         self._forwarded = [*waiting[-FORWARDED_STRANGERS_MAX:], connection]
         return tunnel
 
-    def _accept(self, strangers: Strangers | None) -> asyncio.BaseProtocol:
-        options, connection = self.gateway.options, RedisConnection(self.gateway, self._holdings, strangers)
+    def _accept(self) -> asyncio.BaseProtocol:
+        options, strangers = self.gateway.options, self._strangers
+        connection = RedisConnection(self.gateway, self._holdings, strangers)
         return accepting(
             connection,
             connection.needs_login,
@@ -145,6 +137,29 @@ class RedisListener:
             accepts_plain=options.accepts_plain,
             strangers=strangers,
         )
+
+    def clients(self) -> Iterator[ConnectedClient]:
+        now_s = self.gateway.now_s()
+        for session in self.gateway.sessions:
+            library = [session.library[field] for field in (b"LIB-NAME", b"LIB-VER") if field in session.library]
+            yield {
+                "address": session.peername,
+                "user": name_of(session.login),
+                "protocol": "redis",
+                "release": b" ".join(library).decode(),
+                "name": session.name.decode(),
+                "age_ms": int(1000 * (now_s - session.opened_s)),
+                "idle_ms": int(1000 * (now_s - session.active_s)),
+                "requests": session.requests,
+            }
+
+    @property
+    def blocked_clients(self) -> int:
+        return sum(session.is_blocked for session in self.gateway.sessions)
+
+    @property
+    def oversized_commands(self) -> int:
+        return self.gateway.oversized.total
 
     def stop_listening(self) -> None:
         self.borrow([])

@@ -134,8 +134,8 @@ class Group:
         """
         first: dict[bytes, bytes] | None = None
         for process in self.processes:
-            assert process.daemon is not None and process.daemon._store is not None
-            rows = dict(process.daemon._store.engine.scan(*ALL_KEYS))
+            assert process.daemon is not None
+            rows = dict(process.daemon.store.engine.scan(*ALL_KEYS))
             if first is None:
                 first = rows
             elif rows != first:
@@ -588,8 +588,8 @@ class Cluster:
         rows = []
         for group in self.serving_groups:
             process = group.processes[0]
-            assert process.daemon is not None and process.daemon._store is not None
-            rows.append((shards_of(process), process.daemon._store.engine))
+            assert process.daemon is not None
+            rows.append((shards_of(process), process.daemon.store.engine))
         return decisions_differ(rows, map(_coordinator_of, self.coordinator_groups), self.transactions.told)
 
     def left_behind(self) -> str | None:
@@ -599,9 +599,9 @@ class Cluster:
         """
         for group in self.serving_groups:
             process = group.processes[0]
-            assert process.daemon is not None and process.daemon._store is not None
+            assert process.daemon is not None
             prefixes = tuple(shards_of(process).shards.prefixes())
-            for key, _ in process.daemon._store.engine.scan(b"m", b"t"):
+            for key, _ in process.daemon.store.engine.scan(b"m", b"t"):
                 if not key.startswith(prefixes):
                     return f"{process.host} still has {key!r}"
         return None

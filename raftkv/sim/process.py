@@ -14,7 +14,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.environment import Environment, Variant
 from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.gateway import GatewayContext
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.process.fatal import last_words
 from raftkv.daemons.replica.replica import Replica
@@ -29,6 +31,7 @@ from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime import long_work
 from raftkv.raft.entry import Entry
+from raftkv.redis.listener import RedisListener
 from raftkv.sim.cold_reads import ColdReads
 from raftkv.sim.commands import Requeued
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
@@ -350,6 +353,10 @@ class ObservedReceipts(Receipts):
         self._machine.observe(view, Requeued(key, undo))
 
 
+def _make_gateway(context: GatewayContext) -> RedisListener:
+    return RedisListener(context, launch_worker)
+
+
 class DaemonProcess(Process):
     """A machine whose process is a RaftKV daemon.
 
@@ -372,6 +379,7 @@ class DaemonProcess(Process):
         self.failpoints = Failpoints()
         self.disk: SimDisk | None = None
         self.daemon: Daemon | None = None
+        """The daemon of the latest incarnation; None until it has opened its store."""
         self.started = False
         """Whether the daemon listens."""
         self.after_turn: Callable[[DaemonProcess], None] = lambda process: None
@@ -434,20 +442,15 @@ class DaemonProcess(Process):
         disk = self.disk
         assert disk is not None
         self._stopping = asyncio.Event()
-        self.daemon = daemon = Daemon(
-            self.options,
-            disk,
-            self._engine,
-            self._fatal,
-            self.incarnation,
-            self.failpoints,
+        environment = Environment(disk, self._engine, self._fatal, self.incarnation, make_gateway=_make_gateway)
+        variant = Variant(
             release=self.next_release if self.is_next else self.release,
             make_kv=self._machine,
-            launch_worker=launch_worker,
+            failpoints=self.failpoints,
             probes_lag=self.world.probes_lag,
         )
         try:
-            await daemon.start()
+            daemon = await Daemon.open(self.options, environment, variant, on_built=self._built)
         except StorageError as refusal:
             self._fatal(last_words(self.options.name, refusal))
         except OSError as error:
@@ -456,6 +459,9 @@ class DaemonProcess(Process):
         await self._stopping.wait()
         await daemon.stop()
         self.exit("stopped")
+
+    def _built(self, daemon: Daemon) -> None:
+        self.daemon = daemon
 
     def _machine(self, gid: int) -> KvMachine:
         if self.is_next:
@@ -479,8 +485,9 @@ class DaemonProcess(Process):
     def _exception(self, message: str, error: BaseException | None) -> None:
         """End the daemon if the disk has failed or the exception is a bug, as daemons/process/main.py does."""
         if isinstance(error, StorageError):
-            assert self.daemon is not None
-            self.daemon.storage_failed(error)
+            if self.daemon is not None:
+                self.daemon.storage_failed(error)
+            self._fatal(last_words(self.options.name, error))
         if isinstance(error, Exception) and not isinstance(error, OSError):
             self._on_failure(self, message, error)
             self.exit(f"{self.options.name}: failed with {error!r}")

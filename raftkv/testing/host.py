@@ -20,11 +20,13 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.daemon import POLL_S, Daemon
+from raftkv.daemons.environment import Environment
+from raftkv.daemons.gateway import DaemonGateway, GatewayContext
 from raftkv.daemons.options import BadOptions, DaemonOptions
 from raftkv.daemons.process import garbage
 from raftkv.daemons.process.logs import configure_logging, say_last
@@ -38,6 +40,9 @@ from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import StorageError
 from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.testing import TIMEOUT_S
+
+if TYPE_CHECKING:
+    from raftkv.redis.gateway import Gateway
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +63,7 @@ class Host:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._daemons: list[Daemon] = []
+        self._gateways: list[Gateway] = []
         self._key: ClusterKey | None = None
         self._reserved: list[socket.socket] = []
 
@@ -131,10 +137,16 @@ class Host:
                 cluster_key=self._key,
                 **more_options,
             )
-            daemon = Daemon(options, OsDisk(), RocksEngine, self._exit, os.getpid())
-            await daemon.start()
-            self._daemons.append(daemon)
+            environment = Environment(OsDisk(), RocksEngine, self._exit, os.getpid(), self._make_gateway)
+            self._daemons.append(await Daemon.open(options, environment))
         return tuple(peers.values())
+
+    def _make_gateway(self, context: GatewayContext) -> DaemonGateway:
+        from raftkv.redis.listener import RedisListener  # a cluster without Redis starts sooner without it
+
+        listener = RedisListener(context)
+        self._gateways.append(listener.gateway)
+        return listener
 
     def _reserve_address(self) -> str:
         """Return a free loopback address. Daemons must know their addresses before they listen.
@@ -159,10 +171,11 @@ class Host:
         """Reset the gateways, and delete keys and rules. Return False if clients, many keys or errors prevent it."""
         with suppress(TimeoutError, RaftKVError):
             async with asyncio.timeout(LOCKS_WAIT_S):
-                await _until(lambda: not any(map(_is_in_use, self._daemons)))
-            for daemon in self._daemons:
-                if daemon.gateway is not None:
-                    daemon.gateway.reset()
+                await _until(
+                    lambda: not (any(map(_is_in_use, self._daemons)) or any(map(_has_waiters, self._gateways)))
+                )
+            for gateway in self._gateways:
+                gateway.reset()
             await asyncio.gather(*(kv.retain(rule.prefix, None, all=not rule.prefix) for rule in await kv.retention()))
             keys = [key async for key, _ in kv.scan(limit=RESET_KEYS_MAX + 1, keys_only=True)]
             if len(keys) <= RESET_KEYS_MAX:
@@ -204,12 +217,12 @@ def _is_in_use(daemon: Daemon) -> bool:
 
     Closing its connection wouldn't help, because it would reconnect. A new cluster has other addresses.
     """
-    if not isinstance(daemon.role, ShardKvRole):
-        return False
-    if daemon.status()["locks"] or daemon.role.watches.lock_queues or daemon.blocked_clients:
-        return True
-    gateway = daemon.gateway
-    return gateway is not None and bool(gateway.pause.waiting or any(each.subscriber for each in gateway.sessions))
+    return isinstance(daemon.role, ShardKvRole) and bool(daemon.status()["locks"] or daemon.role.watches.lock_queues)
+
+
+def _has_waiters(gateway: Gateway) -> bool:
+    """Like `_is_in_use`, for Redis clients that are blocked, paused or subscribed."""
+    return bool(gateway.pause.waiting) or any(each.is_blocked or each.subscriber for each in gateway.sessions)
 
 
 async def _until(condition: Callable[[], bool]) -> None:

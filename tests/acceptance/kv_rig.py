@@ -357,8 +357,8 @@ class Rig(BaseRig[DaemonProcess]):
         return sum(len(key) + len(value) for key, value in self.rows(process).items())
 
     def rows(self, process: DaemonProcess) -> dict[bytes, bytes]:
-        assert process.daemon is not None and process.daemon._store is not None
-        return dict(process.daemon._store.engine.scan(*ALL_KEYS))
+        assert process.daemon is not None
+        return dict(process.daemon.store.engine.scan(*ALL_KEYS))
 
     def snapshots_made(self, process: DaemonProcess) -> int:
         """How often this incarnation cut its log, or replaced its state by another's."""
@@ -378,10 +378,10 @@ class Rig(BaseRig[DaemonProcess]):
 
     def local_get(self, process: DaemonProcess, key: bytes) -> Value | None:
         """What this one replica has applied."""
-        assert process.daemon is not None and process.daemon._store is not None
+        assert process.daemon is not None
         machine = process.daemon.machine
         assert isinstance(machine, KvMachine)
-        found = machine.reads.get(process.daemon._store.engine, shard_of(key, machine.shard_count), key)
+        found = machine.reads.get(process.daemon.store.engine, shard_of(key, machine.shard_count), key)
         value, version = found.value, found.version
         return None if value is None else Value(value, version)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.environment import Environment
 from raftkv.daemons.monitoring.metrics.collector import DaemonCollector
 from raftkv.daemons.monitoring.metrics.meters import Meters
 from raftkv.daemons.options import DaemonOptions
@@ -25,6 +26,7 @@ from raftkv.protocol.replies.nodes import Supervision
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.commands import ControlRequest, RestoreRequest, TxnRequest, WriteRequest
 from raftkv.protocol.transport.channel import Channel
+from raftkv.redis.listener import RedisListener
 from tests.protocol.request_samples import ID, SAMPLES
 from tests.storage.fake_disk import FakeDisk
 from tests.virtual import run_virtual
@@ -78,9 +80,9 @@ async def redis_replies():
 async def answers(options):
     meters = Meters(time.perf_counter)
     engine = partial(meters.engine.engine, cache_bytes=1 << 20)
-    disk, no_worker = FakeDisk(random.Random(1)), asyncio.Event().wait
-    daemon = Daemon(options, disk, engine, pytest.fail, make_client=meters.requests.client, launch_worker=no_worker)
-    await daemon.start()
+    disk, gateway = FakeDisk(random.Random(1)), partial(RedisListener, launch_worker=asyncio.Event().wait)
+    environment = Environment(disk, engine, pytest.fail, make_gateway=gateway, make_client=meters.requests.client)
+    daemon = await Daemon.open(options, environment)
     values = DaemonCollector(daemon, meters).values()
     lines = [f"metrics: {' '.join(values)}"]
     lines.append(f"metered verbs: {[verb for (verb,) in values['raftkv_request_duration_seconds']]}")

@@ -13,6 +13,7 @@ from typing import Any, cast
 import hiredis
 
 from raftkv.client.rpc.deadlines import Deadline
+from raftkv.daemons.gateway import GatewayContext
 from raftkv.daemons.monitoring.inspection.slow_log import SlowLog
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.waiting import Deliver
@@ -305,11 +306,12 @@ class RedisRig:
         self.logins = Logins(replace(options, cluster_key=ClusterKey([b"k" * 32])), self.rig.store, role.machine.users)
         self.logins.confirm()
         slow_log = SlowLog("rig", options.slow_threshold_s, asyncio.get_running_loop().time)
-        listener = RedisListener(
-            options, role.machine, self.rig.store, self.logins, slow_log, tasks, rng, 1, self.holdings, _launch_inline
+        context = GatewayContext(
+            options, role.machine, self.rig.store, self.logins, slow_log, tasks, rng, 1, self.holdings, None
         )
+        listener = RedisListener(context, _launch_inline)
+        listener.use_role(role)
         self.gateway = listener.gateway
-        self.gateway.local.role = role
         self.executor = self.gateway.executor
         self.remote = FakeRemote(self.gateway)
         self.executor.remote = cast(Any, self.remote)

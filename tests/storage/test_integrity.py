@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.data_directory import end_after_failure
 from raftkv.daemons.process.fatal import ForGood
 from raftkv.raft.actions import HardState
 from raftkv.storage.disk import OsDisk
@@ -374,6 +374,5 @@ def test_a_repeated_read_error_ends_the_restart_loop():
     machine, error = Machine.make(), EngineFailed("engine/1", "IO error: While pread offset 0: Input/output error")
     for is_permanent in (False, True):
         with closing(machine.open()) as store, pytest.raises(SystemExit) as exited:
-            daemon = SimpleNamespace(_store=store, _fatal=sys.exit, options=SimpleNamespace(name="it"))
-            Daemon.storage_failed(daemon, error)
+            end_after_failure("it", store, error, sys.exit)
         assert isinstance(exited.value.code, ForGood) == is_permanent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -33,6 +33,9 @@ from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 from raftkv.protocol.replies.nodes import Supervision
 from raftkv.protocol.timeouts import ELECTION_TIMEOUT_MS_DEFAULT, REDIS_S_DEFAULT
 from raftkv.protocol.typed import unpack
+
+if TYPE_CHECKING:
+    from raftkv.daemons.gateway import DaemonGateway, GatewayContext
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -325,7 +328,14 @@ def _run(*, supervision: str | None, **options: Any) -> int:
         raise UsageError(f"{options['role']}: {error}") from None
     from raftkv.daemons.process.main import run_daemon
 
-    return int(run_daemon(checked, on_ready=say_ready))
+    return int(run_daemon(checked, on_ready=say_ready, make_gateway=_make_gateway))
+
+
+def _make_gateway(context: GatewayContext) -> DaemonGateway:
+    """Create the Redis gateway. A daemon without `--redis-listen` never imports it."""
+    from raftkv.redis.listener import RedisListener
+
+    return RedisListener(context)
 
 
 def daemon_options(

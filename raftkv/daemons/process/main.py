@@ -20,7 +20,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv import __version__
 from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.environment import Environment, Variant
 from raftkv.daemons.failpoints import from_environment
+from raftkv.daemons.gateway import GatewayFactory
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.process import garbage, stalls
 from raftkv.daemons.process.fatal import ForGood, last_words
@@ -49,11 +51,11 @@ STOP_S_MAX = 12.0
 """How long a stop may take. Then the process ends at once, because a disk that hangs would keep it forever."""
 
 
-def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
+def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], make_gateway: GatewayFactory) -> int:
     """Run until a signal or a failure ends the process.
 
     `on_ready` gets a line that says that the daemon is ready. It is called in a thread of its own, because it may write
-    to a pipe that nobody reads.
+    to a pipe that nobody reads. `make_gateway` is called only with `--redis-listen`.
     """
     fill_standard_descriptors()
     pipes = None if options.supervision is None else NodePipes()
@@ -68,7 +70,7 @@ def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
             end(ForGood(f"{options.name}: can't open {audit_file.problem(options.audit_log, error)}"))
     raise_limit()
     garbage.collect_rarely()
-    return _runner(_main(options, on_ready, pipes))
+    return _runner(_main(options, on_ready, make_gateway, pipes))
 
 
 def _runner(main: object) -> int:
@@ -85,10 +87,12 @@ def _kind_of_code() -> str:
     return "interpreted" if str(core.__file__).endswith(".py") else "compiled"
 
 
-async def _main(options: DaemonOptions, on_ready: Callable[[str], None], pipes: NodePipes | None) -> int:
+async def _main(
+    options: DaemonOptions, on_ready: Callable[[str], None], make_gateway: GatewayFactory, pipes: NodePipes | None
+) -> int:
     options = replace(await with_exposed(options), code=_kind_of_code())
     try:
-        await _serve(options, on_ready, pipes)
+        await _serve(options, on_ready, make_gateway, pipes)
     except StorageError as error:
         end(last_words(options.name, error))
     except Exception as error:
@@ -96,7 +100,9 @@ async def _main(options: DaemonOptions, on_ready: Callable[[str], None], pipes: 
         end(f"{options.name}: failed with {error!r}; this is a bug in raftkv")
 
 
-async def _serve(options: DaemonOptions, on_ready: Callable[[str], None], pipes: NodePipes | None) -> NoReturn:
+async def _serve(
+    options: DaemonOptions, on_ready: Callable[[str], None], make_gateway: GatewayFactory, pipes: NodePipes | None
+) -> NoReturn:
     """Start the daemon, say that it is ready, and stop it after a signal."""
     try:
         failpoints = from_environment(lambda text: end(f"{options.name}: {text}"))
@@ -108,30 +114,36 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None], pipes:
 
         meters = Meters(time.perf_counter)
     disk = OsDisk() if meters is None else meters.disk
-    daemon = Daemon(
-        options,
+    environment = Environment(
         disk,
         partial(RocksEngine if meters is None else meters.engine.engine, cache_bytes=options.cache_bytes),
         end,
-        os.getpid(),
-        failpoints,
-        ClientConnection if meters is None else meters.requests.client,
-        strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.thread_time),
+        pid=os.getpid(),
+        make_gateway=make_gateway,
+        make_client=ClientConnection if meters is None else meters.requests.client,
         open_read_only=partial(RocksEngine, read_only=True),
         clock=time.perf_counter,
+        strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.thread_time),
     )
-    asyncio.get_running_loop().set_exception_handler(partial(_unexpected, daemon))
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(partial(_unexpected, options.name, None))
     metrics: MetricsServer | None = None
     if meters is not None and options.metrics_listen is not None:
         from raftkv.daemons.monitoring.metrics.collector import MetricsServer
 
-        metrics = MetricsServer(daemon, meters)
+        metrics = MetricsServer(options, meters)
         try:
             await metrics.listen(options.metrics_listen)
         except OSError as error:
             _cant_listen(options.name, f"{options.metrics_listen} for metrics", error)
+
+    def watch(daemon: Daemon) -> None:
+        loop.set_exception_handler(partial(_unexpected, options.name, daemon))
+        if metrics is not None:
+            metrics.watch(daemon)
+
     try:
-        await daemon.start()
+        daemon = await Daemon.open(options, environment, Variant(failpoints=failpoints), on_built=watch)
     except StorageError:
         raise
     except OSError as error:
@@ -180,16 +192,16 @@ def _cant_listen(name: str, where: str, error: OSError) -> NoReturn:
     end(f"{name}: can't listen on {where}: {error.strerror or error}")
 
 
-def _unexpected(daemon: Daemon, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-    """Handle an exception in a callback.
+def _unexpected(name: str, daemon: Daemon | None, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+    """Handle an exception in a callback. `daemon` is None until its store is open.
 
     An OSError comes from the network, and is only logged. Any other exception ends the process: state may be half
     changed, and nothing may go on from it.
     """
-    name, error = daemon.options.name, context.get("exception")
-    if isinstance(error, StorageError):
+    error = context.get("exception")
+    if isinstance(error, StorageError) and daemon is not None:
         daemon.storage_failed(error)
-    if isinstance(error, SafetyViolation):
+    if isinstance(error, StorageError | SafetyViolation):
         end(last_words(name, error))
     if isinstance(error, OSError) and str(context.get("message")).startswith("Future exception was never"):
         # uvloop goes on looking up a host's name after the dial has timed out. The dial has reported its error itself.

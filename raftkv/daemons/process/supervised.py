@@ -44,8 +44,8 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
         store.integrity.damage is not None,
         _leader_view(daemon.member) if daemon.member is not None and is_established else None,
         NOBODY if replica is None or replica.raft.leader is None else replica.raft.leader,
-        daemon.redis is not None and daemon.redis.is_able and not any(problem for _, problem in checks),
-        daemon.redis is not None and daemon.redis.has_shared,
+        daemon.gateway is not None and daemon.gateway.is_able and not any(problem for _, problem in checks),
+        daemon.gateway is not None and daemon.gateway.has_shared,
     )
 
 
@@ -92,8 +92,8 @@ class NodePipes:
             if sockets is None:
                 loop.remove_reader(_STDIN)
                 stopping.set()
-            elif daemon.redis is not None:
-                daemon.redis.borrow(sockets)
+            elif daemon.gateway is not None:
+                daemon.gateway.borrow(sockets)
 
         def send_status() -> None:
             if daemon.serving:

@@ -67,7 +67,10 @@ LATE_MS: Final = 10
 
 
 class Replica:
-    """One member of a Raft group, driven by the running loop. `fatal(text)` ends the process."""
+    """One member of a Raft group, driven by the running loop. `fatal(text)` ends the process.
+
+    `on_sync` and `real_clock` are for its `Timeline`.
+    """
 
     listener: Listener
     """The argument of `start`."""
@@ -82,6 +85,8 @@ class Replica:
         tasks: Tasks,
         events: EventLog,
         fatal: Callable[[str], None],
+        on_sync: Callable[[float], None] | None = None,
+        real_clock: Callable[[], float] | None = None,
     ) -> None:
         self.name = name = options.name
         self.raft = raft
@@ -125,7 +130,7 @@ class Replica:
         self.compaction = Compaction(
             self, machine, self.snapshots, self.catch_up, tasks, options.snapshot_bytes, options.snapshot_entries
         )
-        self.timeline = Timeline(lambda: not self.idle)
+        self.timeline = Timeline(lambda: not self.idle, on_sync, real_clock)
         self.writes = WriteQueue(raft, self.now_ms, self.not_leader, self.timeline)
         self.reads = ReadQueue(raft, self.now_ms, self.not_leader, self.timeline)
         self.turns = Turns(self.timeline)

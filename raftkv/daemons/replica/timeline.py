@@ -40,14 +40,21 @@ class Batch:
 class Timeline:
     """`is_waiting()` says whether a batch is in flight. `answering` is the batch whose callers are being answered.
 
-    `on_sync(took_s)` is called after each log write that has taken at least SYNC_S_MIN.
+    `on_sync(took_s)` is called after each log write that has taken at least SYNC_S_MIN. `real_clock` replaces the
+    event loop's clock, and also advances while the loop is blocked.
     """
 
-    def __init__(self, is_waiting: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        is_waiting: Callable[[], bool],
+        on_sync: Callable[[float], None] | None = None,
+        real_clock: Callable[[], float] | None = None,
+    ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._clock: Callable[[], float] = self._loop.time
+        self._clock: Callable[[], float] = self._loop.time if real_clock is None else real_clock
         self._is_waiting = is_waiting
-        self._needs_probe = False
+        self._on_sync = on_sync
+        self._needs_probe = real_clock is not None
         self._due_s = 0.0
         """When the probe is to fire; 0 if it isn't set."""
         self._blocked_s = 0.0
@@ -58,11 +65,6 @@ class Timeline:
         self._read_waits: deque[tuple[float, float]] = deque(maxlen=READ_WAITS_MAX)
         """When each recent wait for a read ended, and the total of all waits before it."""
         self._read_waits_s = 0.0
-        self.on_sync: Callable[[float], None] = lambda took_s: None
-
-    def use_real_clock(self, clock: Callable[[], float]) -> None:
-        """Measure with a clock that also advances while the event loop is blocked."""
-        self._clock, self._needs_probe = clock, True
 
     def now_s(self) -> float:
         return self._clock()
@@ -98,8 +100,8 @@ class Timeline:
                 return
             self._syncs.popleft()
             took_s = self._awake_s(self._clock()) - began_s
-            if took_s >= SYNC_S_MIN:
-                self.on_sync(took_s)
+            if took_s >= SYNC_S_MIN and self._on_sync is not None:
+                self._on_sync(took_s)
 
     def _begin_wait(self, now_s: float) -> float:
         if self._needs_probe:

@@ -39,7 +39,10 @@ SAID_MAX = 1_000
 
 
 class Service:
-    """Admits each new connection by its hello, and passes its messages to `peers` or to `dispatcher`."""
+    """Admits each new connection by its hello, and passes its messages to `peers` or to `dispatcher`.
+
+    `on_controller` is called with the address of a controller that makes itself known.
+    """
 
     def __init__(
         self,
@@ -49,6 +52,7 @@ class Service:
         logins: Logins,
         slow_log: SlowLog,
         make_client: MakeClient = ClientConnection,
+        on_controller: Callable[[str], None] | None = None,
     ) -> None:
         self.clients: dict[ClientConnection, str] = {}
         """The connections that aren't those of other daemons, with the release of each client."""
@@ -62,8 +66,7 @@ class Service:
         self._timers: dict[Connection, asyncio.TimerHandle] = {}
         """The deadline of each connection that hasn't finished its handshake, or hasn't logged in."""
         self._said_s: dict[tuple[str, str], float] = {}
-        self.on_controller: Callable[[str], None] = lambda address: None
-        """Called with the address of a controller that makes itself known."""
+        self._on_controller = on_controller
         self._foreign: tuple[Hello, float] | None = None
         """The last daemon of another cluster that looked for its own here, and when (loop time)."""
 
@@ -133,8 +136,8 @@ class Service:
     def _log_loss(self, connection: Connection, error: Exception | None) -> None:
         if isinstance(error, RaftKVError):
             is_routine = isinstance(error, ReplicaMustBeReplaced) and self._peers.is_supervised  # part of every move
-            cluster_version = logging.INFO if is_routine else logging.WARNING
-            log.log(cluster_version, "%s: connection from %s refused: %s", self._name, connection.peername, error)
+            level = logging.INFO if is_routine else logging.WARNING
+            log.log(level, "%s: connection from %s refused: %s", self._name, connection.peername, error)
 
     def _admit(self, connection: Connection, hello: Hello, login: Login) -> None:
         self._cancel_timer(connection)
@@ -173,8 +176,8 @@ class Service:
             raise WrongCluster(mine.cluster_id, hello.cluster_id)
         if hello.role != "client":
             self._peers.versions.check_daemon(hello)
-        if hello.role == "controller" and hello.address:
-            self.on_controller(hello.address)
+        if hello.role == "controller" and hello.address and self._on_controller is not None:
+            self._on_controller(hello.address)
         if hello.role == "client" and (reason := connection.shortage(is_client=True)) is not None:
             raise Busy(reason)
         client = self._make_client(connection, login, self._slow_log)

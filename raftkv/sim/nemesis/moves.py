@@ -206,11 +206,11 @@ def late_release(nemesis: Nemesis) -> Undo | None:
         for group in cluster.serving_groups:
             leader = group.leader()
             daemon = leader.daemon if leader is not None else None
-            if daemon is None or daemon.replica is None or daemon._store is None:
+            if daemon is None or daemon.replica is None:
                 continue
             machine = daemon.replica.machine
             assert isinstance(machine, KvMachine)
-            hello = named_client(daemon.options, daemon._store)()
+            hello = named_client(daemon.options, daemon.store)()
             for shard, config_num, source in machine.imports.pending_releases():
                 if (shard, config_num, group.gid) not in seen:
                     seen.add((shard, config_num, group.gid))

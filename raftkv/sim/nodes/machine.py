@@ -146,9 +146,9 @@ class ChildProcess(DaemonProcess):
         return None if self.running else ChildMessage(None, fault_of(text), str(text))
 
     def lend(self, sockets: Sequence[socket.socket]) -> None:
-        if self.running and self.loop is not None and self.daemon is not None and self.daemon.redis is not None:
+        if self.running and self.loop is not None and self.daemon is not None and self.daemon.gateway is not None:
             copies = [cast(Listener, each).dup(self.loop.interface) for each in sockets]
-            self.loop.post(self.daemon.redis.borrow, copies)
+            self.loop.post(self.daemon.gateway.borrow, copies)
 
     def stop(self) -> None:
         if not self._is_stopping:

@@ -22,7 +22,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[DaemonOptions]:
     """The options of the daemons that were started (they end at once, with status 0)."""
     runs: list[DaemonOptions] = []
 
-    def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
+    def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], make_gateway: object) -> int:
         runs.append(options)
         on_ready(f"{options.name} is ready")
         return 0

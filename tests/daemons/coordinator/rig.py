@@ -56,7 +56,7 @@ class TxnRig(Rig):
 
     def cluster_version_of(self, group: Group) -> int:
         """The highest cluster version that a running replica of the group has applied."""
-        stores = [process.daemon._store for process in group.processes if process.daemon and self.is_up(process)]
+        stores = [process.daemon.store for process in group.processes if process.daemon and self.is_up(process)]
         return max((store.cluster_version.number for store in stores if store is not None), default=0)
 
     def driver(self, process: DaemonProcess) -> TwoPhaseCommit | None:

@@ -12,7 +12,6 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Self
 
 import pytest
@@ -75,10 +74,9 @@ def test_a_lookup_that_fails_when_nobody_waits_any_more_is_no_error(caplog: pyte
     loop = asyncio.new_event_loop()
     error = socket.gaierror(socket.EAI_AGAIN, "temporary failure in name resolution")
     with caplog.at_level(logging.INFO):
-        daemon = SimpleNamespace(options=SimpleNamespace(name="it"))
-        _unexpected(daemon, loop, {"message": "Future exception was never retrieved", "exception": error})
+        _unexpected("it", None, loop, {"message": "Future exception was never retrieved", "exception": error})
         assert caplog.records == []
-        _unexpected(daemon, loop, {"message": "Fatal write error", "exception": OSError("broken")})
+        _unexpected("it", None, loop, {"message": "Fatal write error", "exception": OSError("broken")})
     loop.close()
     assert [record.levelname for record in caplog.records] == ["ERROR"]
 

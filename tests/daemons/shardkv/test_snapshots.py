@@ -160,7 +160,7 @@ def test_snapshots_of_killed_readers_expire_or_make_room(rig, monkeypatch):
 def test_low_disk_space_ends_snapshots(rig, monkeypatch):
     clerk = rig.clerk(timeout_s=2)
     snap = take(clerk)
-    monkeypatch.setattr(rig.leader().daemon._store, "free_bytes", lambda: pins.FREE_BYTES_MIN - 1)
+    monkeypatch.setattr(rig.leader().daemon.store, "free_bytes", lambda: pins.FREE_BYTES_MIN - 1)
     rig.sleep(6)
     with pytest.raises(SnapshotLost):
         clerk.do(contents(snap))

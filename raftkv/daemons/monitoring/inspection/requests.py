@@ -11,11 +11,11 @@ from raftkv.protocol.replies.inspection import CLIENTS_MAX, ClientsReply, Connec
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 
 if TYPE_CHECKING:
+    from raftkv.daemons.gateway import DaemonGateway
     from raftkv.daemons.monitoring.inspection.events import EventLog
     from raftkv.daemons.monitoring.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.server.client_connection import ClientConnection
-    from raftkv.redis.gateway import Gateway
 
 
 class InspectRequests:
@@ -27,7 +27,7 @@ class InspectRequests:
         slow_log: SlowLog,
         events: EventLog,
         native: Callable[[], Mapping[ClientConnection, str]],
-        gateway: Callable[[], Gateway | None],
+        gateway: Callable[[], DaemonGateway | None],
     ) -> None:
         self._options = options
         self._slow_log = slow_log
@@ -48,7 +48,8 @@ class InspectRequests:
 
     def clients(self, client: ClientConnection, request_id: int, request: InspectClients) -> None:
         def answer(_: None) -> None:
-            found = [*self._native_clients(client), *self._redis_clients()]
+            gateway = self._gateway()
+            found = [*self._native_clients(client), *(() if gateway is None else gateway.clients())]
             listed = heapq.nlargest(CLIENTS_MAX, found, key=lambda each: each["requests"])
             client.reply(request_id, ClientsReply(replica=self._options.replica, count=len(found), clients=listed))
 
@@ -68,21 +69,3 @@ class InspectRequests:
                     "idle_ms": int(1000 * (now_s - client.active_s)),
                     "requests": client.requests,
                 }
-
-    def _redis_clients(self) -> Iterator[ConnectedClient]:
-        gateway = self._gateway()
-        if gateway is None:
-            return
-        now_s = gateway.now_s()
-        for session in gateway.sessions:
-            library = [session.library[field] for field in (b"LIB-NAME", b"LIB-VER") if field in session.library]
-            yield {
-                "address": session.peername,
-                "user": name_of(session.login),
-                "protocol": "redis",
-                "release": b" ".join(library).decode(),
-                "name": session.name.decode(),
-                "age_ms": int(1000 * (now_s - session.opened_s)),
-                "idle_ms": int(1000 * (now_s - session.active_s)),
-                "requests": session.requests,
-            }

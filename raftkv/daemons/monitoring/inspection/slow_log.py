@@ -71,7 +71,7 @@ class SlowLog:
         self.threshold_s = threshold_s
         self.records: deque[SlowRecord] = deque(maxlen=RECORDS_DEFAULT)
         """The newest first."""
-        self.timeline: Timeline | None = None
+        self._timeline: Timeline | None = None
         self._name = name
         self._syncs: deque[tuple[float, float]] = deque(maxlen=SYNCS_MAX)
         self._added = 0
@@ -79,6 +79,10 @@ class SlowLog:
         self._refill_s = float("-inf")
         self._request_lines = _Lines()
         self._sync_lines = _Lines()
+
+    def use_timeline(self, timeline: Timeline) -> None:
+        """Explain slow requests by the replica's timeline. A daemon has none until its group has bootstrapped."""
+        self._timeline = timeline
 
     def resize(self, records_max: int) -> None:
         self.records = deque(list(self.records)[:records_max], maxlen=records_max)
@@ -112,7 +116,7 @@ class SlowLog:
     ) -> None:
         now_s = self.clock()
         phases, read_s = _with_reads(
-            self._phases(began_s, now_s, lock_s), 0.0 if self.timeline is None else self.timeline.read_s(began_s)
+            self._phases(began_s, now_s, lock_s), 0.0 if self._timeline is None else self._timeline.read_s(began_s)
         )
         if key is not None and len(key) > KEY_BYTES_MAX:  # the request was refused, or only declared the key
             key = None
@@ -131,7 +135,7 @@ class SlowLog:
     def _phases(self, began_s: float, now_s: float, lock_s: float) -> Phases:
         """Explain a request by the batch that is being answered, unless the request arrived after that was sent."""
         queue_s = disk_s = quorum_s = 0.0
-        batch = None if self.timeline is None else self.timeline.answering
+        batch = None if self._timeline is None else self._timeline.answering
         if batch is not None and batch.sent_s >= began_s:
             queue_s, quorum_s = max(0.0, batch.sent_s - began_s - lock_s), max(0.0, batch.quorum_s)
             disk_s = quorum_s if batch.disk_s == PENDING else min(batch.disk_s, quorum_s)

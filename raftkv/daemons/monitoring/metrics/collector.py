@@ -14,11 +14,12 @@ from typing import Any
 from raftkv import __version__
 from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
-from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.daemon import OPENING, Daemon
 from raftkv.daemons.monitoring.histogram import Histogram
 from raftkv.daemons.monitoring.metrics.exposition import Labels, metrics_handler, probe_answer
 from raftkv.daemons.monitoring.metrics.http_server import Answer, HttpServer
 from raftkv.daemons.monitoring.metrics.meters import MeteredEngine, Meters
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.process.logs import audit_log, lines_lost
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.shardkv.term import Totals
@@ -35,18 +36,23 @@ from raftkv.protocol.users import Mode
 
 
 class MetricsServer:
-    """The HTTP listener of one daemon. It listens before the daemon starts, so that probes get an answer meanwhile."""
+    """The HTTP listener of one daemon. It listens before the store is opened, so that probes are answered meanwhile."""
 
-    def __init__(self, daemon: Daemon, meters: Meters) -> None:
-        self._daemon = daemon
+    def __init__(self, options: DaemonOptions, meters: Meters) -> None:
+        self._options = options
+        self._daemon: Daemon | None = None
         self._meters = meters
-        self._metrics = metrics_handler(DaemonCollector(daemon, meters).values)
+        self._metrics = metrics_handler(self._values)
         self._http = HttpServer({"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics})
 
     async def listen(self, address: str) -> None:
         """Begin to answer. Raise OSError if the address can't be used."""
         await self._http.listen(*parse_address(address))
         self._meters.loop.start()
+
+    def watch(self, daemon: Daemon) -> None:
+        """Report on this daemon from now on."""
+        self._daemon = daemon
 
     def close(self) -> None:
         self._meters.loop.stop()
@@ -58,11 +64,16 @@ class MetricsServer:
         The answer itself shows that the event loop runs. A store that fails ends the process; until then the answer
         reports the failure.
         """
-        has_failed = self._daemon.serving and self._daemon.store.wal.ended
+        has_failed = self._daemon is not None and self._daemon.serving and self._daemon.store.wal.ended
         return probe_answer([("loop", None), ("store", "the log has failed" if has_failed else None)], query)
 
     def _readyz(self, query: str) -> Answer:
-        return probe_answer(list(self._daemon.readiness()), query)
+        return probe_answer([OPENING] if self._daemon is None else list(self._daemon.readiness()), query)
+
+    def _values(self) -> dict[str, Any]:
+        if self._daemon is None:
+            return _identity(self._options, is_ready=False)
+        return DaemonCollector(self._daemon, self._meters).values()
 
 
 class DaemonCollector:
@@ -78,11 +89,7 @@ class DaemonCollector:
     def values(self) -> dict[str, Any]:
         daemon = self._daemon
         options = daemon.options
-        build = (__version__, options.role, str(options.gid), str(options.replica))
-        values: dict[str, Any] = {
-            "raftkv_build_info": {build: 1},
-            "raftkv_ready": all(problem is None for _, problem in daemon.readiness()),
-        }
+        values = _identity(options, is_ready=all(problem is None for _, problem in daemon.readiness()))
         if daemon.serving:
             expiry = options.certificate_expiry
             values["raftkv_tls_certificate_expiry_timestamp_seconds"] = math.inf if expiry is None else expiry.unix_s
@@ -193,10 +200,15 @@ class DaemonCollector:
         if isinstance(machine, KvMachine):
             gateway = self._daemon.gateway
             return _shardkv(self._daemon, machine) | {
-                "raftkv_redis_blocked_clients": self._daemon.blocked_clients,
-                "raftkv_redis_oversized_commands_total": 0 if gateway is None else gateway.oversized.total,
+                "raftkv_redis_blocked_clients": 0 if gateway is None else gateway.blocked_clients,
+                "raftkv_redis_oversized_commands_total": 0 if gateway is None else gateway.oversized_commands,
             }
         return _coordinator(role if isinstance(role, CoordinatorRole) else None)
+
+
+def _identity(options: DaemonOptions, *, is_ready: bool) -> dict[str, Any]:
+    build = (__version__, options.role, str(options.gid), str(options.replica))
+    return {"raftkv_build_info": {build: 1}, "raftkv_ready": is_ready}
 
 
 def _reconciler(role: ControllerRole) -> dict[str, Any]:

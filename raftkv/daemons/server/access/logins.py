@@ -102,6 +102,11 @@ class Login:
         return not self.hides_txids or key.startswith(self.permissions.read)
 
 
+def no_locked_keys(shard: int, txid: bytes) -> Collection[bytes]:
+    """The `locked_keys` of a daemon that serves no shards."""
+    return ()
+
+
 class Logins:
     """The logins of one daemon.
 
@@ -112,7 +117,15 @@ class Logins:
     `locked_keys(shard, txid)` returns the keys of a transaction's explicit locks at this replica.
     """
 
-    def __init__(self, options: DaemonOptions, store: Store, table: UserTable, *, presumes_on: bool = False) -> None:
+    def __init__(
+        self,
+        options: DaemonOptions,
+        store: Store,
+        table: UserTable,
+        *,
+        presumes_on: bool = False,
+        locked_keys: Callable[[int, bytes], Collection[bytes]] = no_locked_keys,
+    ) -> None:
         self.table = table
         self._presumes_on = presumes_on
         self.key = options.cluster_key
@@ -121,7 +134,7 @@ class Logins:
         self.forwarding_key = None if options.cluster_key is None else ForwardingKey(options.cluster_key, store)
         self.current = asyncio.Event()
         self.refusals = self.failed_logins = 0
-        self.locked_keys: Callable[[int, bytes], Collection[bytes]] = lambda shard, txid: ()
+        self.locked_keys = locked_keys
         self._options = options
         self._store = store
         self._logins: dict[Login, None] = {}

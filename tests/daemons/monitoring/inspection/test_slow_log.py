@@ -32,9 +32,7 @@ def test_records_and_log_lines_are_limited(caplog):
 def test_a_blocked_event_loop_is_not_blamed_on_the_disk(disk_s, blocked_s):
     async def main():
         loop, took, jump_s = asyncio.get_running_loop(), [], 0.0
-        timeline = Timeline(lambda: False)
-        timeline.use_real_clock(lambda: loop.time() + jump_s)
-        timeline.on_sync = took.append
+        timeline = Timeline(lambda: False, took.append, lambda: loop.time() + jump_s)
         timeline.sync_began(1)
         jump_s = blocked_s
         await asyncio.sleep(disk_s)

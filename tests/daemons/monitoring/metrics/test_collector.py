@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.daemons.daemon import Daemon
+from raftkv.daemons.environment import Environment
 from raftkv.daemons.monitoring.metrics.collector import MetricsServer, _outcome
 from raftkv.daemons.monitoring.metrics.exposition import probe_answer
 from raftkv.daemons.monitoring.metrics.meters import Meters
@@ -36,15 +37,15 @@ def test_a_life(tmp_path: Path) -> None:
         options = DaemonOptions("controller", 0, address, {0: address}, str(tmp_path / "d"))
         meters = Meters(time.perf_counter)
         engine = partial(meters.engine.engine, cache_bytes=1 << 20)
-        daemon = Daemon(options, meters.disk, engine, pytest.fail, make_client=meters.requests.client)
-        server = MetricsServer(daemon, meters)
+        environment = Environment(meters.disk, engine, pytest.fail, make_client=meters.requests.client)
+        server = MetricsServer(options, meters)
 
         starting = b"[-]started failed: the data directory is being opened\n"
         assert server._readyz("")[:2] == (HTTPStatus.SERVICE_UNAVAILABLE, starting)
         assert server._livez("")[:2] == (HTTPStatus.OK, b"ok\n")
         assert names(server) == ["raftkv_build_info", "raftkv_ready"]
 
-        await daemon.start()
+        daemon = await Daemon.open(options, environment, on_built=server.watch)
         while (ready := server._readyz("verbose")).status != HTTPStatus.OK:
             await asyncio.sleep(0.01)
         assert names(server) == [metric.name for metric in METRICS if "controller" in metric.roles]
