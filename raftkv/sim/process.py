@@ -16,7 +16,6 @@ from typing import Any
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.environment import Environment, Variant
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.gateway import GatewayContext
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.process.fatal import last_words
 from raftkv.daemons.replica.replica import Replica
@@ -31,7 +30,6 @@ from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime import long_work
 from raftkv.raft.entry import Entry
-from raftkv.redis.listener import RedisListener
 from raftkv.sim.cold_reads import ColdReads
 from raftkv.sim.commands import Requeued
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
@@ -39,7 +37,7 @@ from raftkv.sim.loop import Clock, ProcessEnded, SimLoop
 from raftkv.sim.network import Interface, Network
 from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
-from raftkv.sim.workers import launch_worker
+from raftkv.sim.workers import make_gateway
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import NO_HINTS, Fetched, Hints, Overlay, Range, ScanHint, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
@@ -353,10 +351,6 @@ class ObservedReceipts(Receipts):
         self._machine.observe(view, Requeued(key, undo))
 
 
-def _make_gateway(context: GatewayContext) -> RedisListener:
-    return RedisListener(context, launch_worker)
-
-
 class DaemonProcess(Process):
     """A machine whose process is a RaftKV daemon.
 
@@ -442,7 +436,7 @@ class DaemonProcess(Process):
         disk = self.disk
         assert disk is not None
         self._stopping = asyncio.Event()
-        environment = Environment(disk, self._engine, self._fatal, self.incarnation, make_gateway=_make_gateway)
+        environment = Environment(disk, self._engine, self._fatal, self.incarnation, make_gateway=make_gateway)
         variant = Variant(
             release=self.next_release if self.is_next else self.release,
             make_kv=self._machine,

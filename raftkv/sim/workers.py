@@ -12,6 +12,8 @@ from collections import defaultdict
 from contextlib import ExitStack
 from typing import Any
 
+from raftkv.daemons.gateway import GatewayContext
+from raftkv.redis.listener import RedisListener
 from raftkv.redis.scripting.messages import Done, Failed, Guessed, framed, read_message
 from raftkv.redis.scripting.pool import Worker, spawn
 
@@ -65,3 +67,8 @@ class SimWorker:
 
 async def launch_worker() -> Worker:
     return SimWorker()
+
+
+def make_gateway(context: GatewayContext) -> RedisListener:
+    """Create the Redis gateway of a simulated daemon, which runs its scripts in these workers."""
+    return RedisListener(context, launch_worker)
