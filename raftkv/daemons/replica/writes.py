@@ -1,10 +1,33 @@
-"""The write queue: commands waiting to be proposed, and callers waiting for their commands to be applied.
+"""The write queue: batches commands into log entries, and gives each caller its result.
 
-All queued commands are batched into one entry, because each entry costs every replica a write, an fsync and two
-messages regardless of its contents. While an entry is in flight, new commands wait a few milliseconds to share the next
-one. A small batch also waits for commands that are just arriving.
+Each entry costs every replica a log write, an fsync and two messages, whatever it contains. With one entry per command,
+the disk would limit a group's throughput. With a fixed wait for each batch, a lone client would be slow for no gain.
+So an idle leader proposes a command immediately, and commands that arrive while an entry is in flight share the next.
 
-A caller must never get a result before the entry with its command is applied.
+Say that a commit takes 1 ms, and three clients write to an idle leader whose last entry had one command:
+
+    0.0 ms  A's put arrives (`add`). Nothing is in flight, so `propose` logs it alone, as entry 10.
+    0.3 ms  B's put arrives. Entry 10 is uncommitted, so `may_propose` is false, and the put stays queued.
+    0.6 ms  C's put arrives, and is queued too.
+    1.0 ms  Entry 10 is committed and applied, and `answer` delivers A's result. B's and C's puts become entry 11.
+    2.0 ms  Entry 11 is committed and applied. It has two results: the first is B's, and the second C's.
+
+If a commit took 10 ms, B and C would wait only until 2 ms (SHARE_WITH_FEW_MS), and both entries would be in flight.
+If the leader were deposed at 0.8 ms, B and C would get NotLeader and could safely retry, because their puts are in no
+log. A would get OutcomeUnknown: the next leader may or may not commit entry 10.
+
+The rules:
+
+- A caller never gets a result before the entry with its command is applied. If another term's entry is applied at that
+  index, the caller gets OutcomeUnknown.
+- Commands enter the log in the order in which they were queued.
+- While an entry is uncommitted, the next one waits a few milliseconds, unless it is full. With ENTRIES_IN_FLIGHT_MAX
+  unapplied entries, it waits until one is applied.
+- A small batch also waits while more commands keep arriving (`gathers`).
+- Nothing is proposed during a write barrier (`hold`), a consistent read (`hold_until`), or a pause for the storage
+  engine's compactions (`pause`).
+- The queue is bounded, and refuses further commands with Busy.
+- The role's `WritePolicy` may refuse a command, end an entry early, or begin it with a command of its own.
 """
 
 from __future__ import annotations
@@ -49,12 +72,33 @@ LARGE_COMMAND_BYTES: Final = 16 * 1024
 """A command must not queue until its client times out and resends it. So a pause for the engine is short, and for
 PACED_MS after it the queue is, too. Large commands may fill only half of it, which leaves room for the others."""
 
+Screen = Callable[[Command, int], RaftKVError | None]
+"""Gets a command and its size in bytes, and returns a refusal if the command must not be logged."""
+
 
 def array_header(count: int) -> bytes:
     """Return the msgpack header of an array of `count` elements."""
     if count < 16:
         return bytes((0x90 | count,))
     return b"\xdc" + count.to_bytes(2, "big")
+
+
+class WritePolicy:
+    """What a role decides for the write queue. This base class admits every command, and adds none."""
+
+    def __init__(self, background: frozenset[type[Command]], screen: Screen | None) -> None:
+        self.background = background
+        """The commands that don't count as clients' requests."""
+        self.screen = screen
+        """Checks each command before it is queued. It is None while all may pass, which saves a call per write."""
+
+    def admit(self, commands: list[Command]) -> int | RaftKVError:
+        """Return how many of these commands form the next entry, 0 if they must wait, or the refusal of the first."""
+        return len(commands)
+
+    def preface(self) -> Command | None:
+        """Return a command that precedes all others in the next entry, if it needs one. No caller gets its result."""
+        return None
 
 
 class WriteQueue:
@@ -89,19 +133,16 @@ class WriteQueue:
         self.failed = 0
         """The number of commands that were not logged, or whose outcome is unknown here."""
         self.delay = QueueingDelay()
-        self.background: frozenset[type[Command]] = frozenset()
-        """The commands that don't count as clients' requests."""
-        self.screen: Callable[[Command, int], RaftKVError | None] | None = None
-        """While this is set, it gets each command and its size, and returns a refusal if that must not be logged."""
-        self.admit: Callable[[list[Command]], int | RaftKVError] = len
-        """Gets the commands for the next entry. Returns how many of them it may have, or the first one's refusal."""
+        self._policy = WritePolicy(frozenset(), None)
         self.is_waiting = False
-        """Set when `admit` has returned 0. It is called again once an entry is applied, or the role resets this."""
-        self.preface: Callable[[], Command | None] | None = None
-        """While this is set, it may return a command that precedes all others in the next entry."""
+        """Set when the policy has admitted no command. It is asked again once an entry is applied, or this is reset."""
         self._client_queued_ms = 0
         self._times: dict[int, Batch] = {}
         """The times of each entry in `_logged` that came through this queue."""
+
+    def use_policy(self, policy: WritePolicy) -> None:
+        """Follow the role's policy. The role is constructed after its replica, and before the replica starts."""
+        self._policy = policy
 
     # ---- before the log
 
@@ -113,7 +154,8 @@ class WriteQueue:
         if self._is_paced and self._exceeds_pace(len(encoded)) and self._is_clients(command):
             self.refuse(deliver, token, Busy("writes are slowed until the storage engine's compactions catch up"))
             return
-        if self.screen is not None and (error := self.screen(command, len(encoded))) is not None:
+        screen = self._policy.screen
+        if screen is not None and (error := screen(command, len(encoded))) is not None:
             self.refuse(deliver, token, error)
             return
         if not self._client_queued_ms and self._is_clients(command):
@@ -128,7 +170,7 @@ class WriteQueue:
         return self._pending_bytes >= PACED_PENDING_BYTES_MAX // (2 if size_bytes >= LARGE_COMMAND_BYTES else 1)
 
     def _is_clients(self, command: Command) -> bool:
-        return type(command) not in self.background
+        return type(command) not in self._policy.background
 
     def refuse(self, deliver: Deliver, token: Any, error: RaftKVError) -> None:
         """Fail a command that is not in the log."""
@@ -203,7 +245,7 @@ class WriteQueue:
             count = len(self._encoded)
             if self._pending_weight > BATCH_COMMANDS_MAX or self._pending_bytes > BATCH_BYTES_MAX:
                 count = self._fitting()
-            admitted = self.admit(self.commands[:count])
+            admitted = self._policy.admit(self.commands[:count])
             if admitted == 0:
                 self.is_waiting, self._held_ms = True, self._now_ms()
                 return
@@ -223,7 +265,7 @@ class WriteQueue:
             if isinstance(admitted, RaftKVError):
                 self._fail(waiters, admitted)
                 continue
-            first = None if self.preface is None else self.preface()
+            first = self._policy.preface()
             if first is not None:
                 body, count, commands = first.encode() + body, count + 1, [first, *commands]
             error: RaftKVError

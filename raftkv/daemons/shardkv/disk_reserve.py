@@ -22,6 +22,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.remote.group_calls import GroupCalls, named_client
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.migration.room import disk_room
+from raftkv.daemons.shardkv.write_policy import ShardKvWritePolicy
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import ExpireIf
 from raftkv.machines.shardkv.machine import KvMachine
@@ -171,13 +172,14 @@ class DiskReserve:
     The leader's own disk counts from the first command on.
     """
 
-    def __init__(self, context: Context, machine: KvMachine, state: ReserveState) -> None:
+    def __init__(self, context: Context, machine: KvMachine, state: ReserveState, policy: ShardKvWritePolicy) -> None:
         options, replica, tasks = context.options, context.replica, context.tasks
         self._options = options
         self._replica = replica
         self._store = replica.store
         self._machine = machine
         self._state = state
+        self._policy = policy
         self._tasks = tasks
         self._now_s = asyncio.get_running_loop().time
         self._calls = GroupCalls(named_client(options, replica.store), ssl=options.client_ssl)
@@ -204,18 +206,18 @@ class DiskReserve:
         return self._fullest.refusal(self._stage) if self._stage and self._is_settled else ""
 
     def close(self) -> None:
-        self._replica.writes.screen = self._state.screen
+        self._policy.term_ended()
         self._calls.close()
 
     # ---- admission
 
     def begin_screening(self) -> None:
         """Examine each command, until there is no reason to refuse any."""
-        self._replica.writes.screen = self._screen
+        self._policy.begin_screening(self._screen)
 
     def _screen(self, command: Command, size_bytes: int) -> RaftKVError | None:
         if not self._stage and not self._state.may_stop_pops:
-            self._replica.writes.screen = None
+            self._policy.stop_screening()
             return None
         engine = self._store.engine
         demand = self._demands.of(engine, command, size_bytes)

@@ -19,7 +19,6 @@ from typing import Final, cast, final
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.effects import EFFECTS, Change, Effect, changes_in, changes_of
-from raftkv.daemons.shardkv.journals import EntryClock
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import EXTEND, Clear, PrefixWrite
 from raftkv.machines.commands.transactions import TxnDecide
@@ -52,12 +51,11 @@ class _Growth:
 
 @final
 class EntryBudget:
-    """The budget at one replica. A group without rules pays almost nothing for it."""
+    """The budget at one replica. The write policy asks it only while the group may have retention rules."""
 
-    def __init__(self, replica: Replica, machine: KvMachine, clock: EntryClock) -> None:
+    def __init__(self, replica: Replica, machine: KvMachine) -> None:
         self._replica = replica
         self._machine = machine
-        self._clock = clock
         self._journals = machine.shards.journals
         self._serving = machine.shards.serving
         self._in_flight: list[_Growth] = []
@@ -69,8 +67,6 @@ class EntryBudget:
 
     def admit(self, commands: list[Command]) -> int | RaftKVError:
         """Return how many of these commands form the next entry, 0 if they must wait, or the refusal of the first."""
-        if not self._clock.may_have_rules():
-            return len(commands)
         raft, applied_index = self._replica.raft, self._replica.applied_index
         if self._term != raft.term or self._uncertain_index > raft.last_index:
             self._term, self._uncertain_index = raft.term, raft.last_index

@@ -30,7 +30,7 @@ TRIMS_AT_ONCE: Final = 4
 
 
 class EntryClock:
-    """Begins each log entry with a `WallTime` if a journal may need it. Other groups log nothing for journals."""
+    """The `WallTime` that begins each log entry if a journal may need it. Other groups log nothing for journals."""
 
     def __init__(self, replica: Replica, machine: KvMachine, view: ControllerView) -> None:
         self._replica = replica
@@ -41,9 +41,7 @@ class EntryClock:
         self.retain_term = 0
         """The last term in which this replica has received a `Retain`."""
 
-    def preface(self) -> WallTime | None:
-        if not self.may_have_rules():
-            return None
+    def now(self) -> WallTime:
         return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms_max())
 
     def may_have_rules(self) -> bool:

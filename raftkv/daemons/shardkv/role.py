@@ -29,14 +29,10 @@ from raftkv.daemons.shardkv.transactions.decisions import Decisions
 from raftkv.daemons.shardkv.transactions.lock_waits import LockWaits
 from raftkv.daemons.shardkv.transactions.requests import Transactions
 from raftkv.daemons.shardkv.watches.requests import Watches
+from raftkv.daemons.shardkv.write_policy import ShardKvWritePolicy
 from raftkv.daemons.shardkv.writes import WriteRequests
-from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import DeleteSlice
-from raftkv.machines.commands.maintenance import ApplyConfig, Purge, Reap, RestoreCommand, StopServing, Trim
-from raftkv.machines.commands.migration import MigrationCommand
-from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses
-from raftkv.machines.commands.transactions import TxnSweep
+from raftkv.machines.commands.maintenance import RestoreCommand, StopServing
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.protocol.errors import show
 from raftkv.protocol.replies.status import ShardKvStatus
@@ -57,15 +53,6 @@ REQUESTS = (
 """The requests that this role handles, with their subclasses."""
 LOCKS_SHOWN_MAX = 100
 """How many lock holders a status reply lists, and how many keys for each."""
-_BACKGROUND = frozenset(
-    kind
-    for kind in GROUP_COMMANDS.kinds.values()
-    if issubclass(
-        kind,
-        (MigrationCommand, ApplyConfig, DeleteSlice, AdvanceClusterTime, StoreAddresses, Purge, Reap, Trim, TxnSweep),
-    )
-)
-"""The frequent commands that are background or bulk work. Their latency is not that of clients."""
 _REQUEUED = {
     "disconnected": "requeued %d elements of key %s, because their clients had disconnected",
     "unacknowledged": "requeued %d elements of key %s, because their delivery was not confirmed; they may run twice",
@@ -79,7 +66,6 @@ class ShardKvRole:
     def __init__(self, context: Context, machine: KvMachine) -> None:
         options, replica, view, tasks, rng, failpoints = context
         store = replica.store
-        replica.writes.background = _BACKGROUND
         self.replica = replica
         self.machine = machine
         self.totals = Totals(options)
@@ -88,10 +74,9 @@ class ShardKvRole:
         self._view = view
         self._serving = serving = Serving(replica, machine)
         self._reserve = ReserveState(options, machine)
-        replica.writes.screen = self._reserve.screen
         clock = EntryClock(replica, machine, view)
-        replica.writes.preface = clock.preface
-        replica.writes.admit = EntryBudget(replica, machine, clock).admit
+        self.write_policy = ShardKvWritePolicy(clock, EntryBudget(replica, machine), self._reserve.screen)
+        replica.writes.use_policy(self.write_policy)
 
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)
@@ -193,7 +178,7 @@ class ShardKvRole:
     def role_changed(self, role: str, term: int) -> None:
         self._stop_leading()
         if role == "leader":
-            self.leader = LeaderTerm(self._context, self.machine, self._reserve, self.totals)
+            self.leader = LeaderTerm(self._context, self.machine, self._reserve, self.write_policy, self.totals)
         self.machine.shards.samples.leads = role == "leader"
         self._transactions.clear()
         self.pins.role_changed()

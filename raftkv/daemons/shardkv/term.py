@@ -17,6 +17,7 @@ from raftkv.daemons.shardkv.migration.pacing import RateLimit
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reaper import reap_orphans
 from raftkv.daemons.shardkv.transactions.in_doubt import InDoubtTransactions
+from raftkv.daemons.shardkv.write_policy import ShardKvWritePolicy
 from raftkv.machines.shardkv.machine import KvMachine
 
 
@@ -33,7 +34,9 @@ class Totals:
 class LeaderTerm:
     """Follows the shard map, migrates shards, resolves in-doubt transactions and removes dead data."""
 
-    def __init__(self, context: Context, machine: KvMachine, reserve: ReserveState, totals: Totals) -> None:
+    def __init__(
+        self, context: Context, machine: KvMachine, reserve: ReserveState, policy: ShardKvWritePolicy, totals: Totals
+    ) -> None:
         context = context.for_term()
         self._replica = replica = context.replica
         self._machine = machine
@@ -42,7 +45,7 @@ class LeaderTerm:
         self._in_doubt = InDoubtTransactions(context, machine)
         tasks.start(self._follower.follow(), "map-follower")
         tasks.start(self._in_doubt.watch(), "doubts")
-        self.reserve = DiskReserve(context, machine, reserve)
+        self.reserve = DiskReserve(context, machine, reserve, policy)
         self.moves = Moves(context, machine, totals.copies, totals.migration_durations_s)
         self.outgoing = OutgoingSizes(replica.name, replica.store, machine.shards, tasks)
         self._purges = Purges(replica, machine)

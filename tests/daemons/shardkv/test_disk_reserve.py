@@ -231,7 +231,7 @@ def test_pause_from_another_group_stops_only_pops_and_expires():
         assert not await leader.refuses(operate(b"long", PUSH))
         await asyncio.sleep(PAUSE_S)
         assert not await leader.refuses(operate(b"long", POP))
-        assert leader.rig.replica.writes.screen is None
+        assert leader.role.write_policy.screen is None
 
     run_virtual(scenario())
 
