@@ -19,7 +19,7 @@ from typing import Any
 
 import raftkv
 from raftkv.cli import exit_codes
-from raftkv.cli.tools import catalogue
+from raftkv.cli.tools.catalogue import programs
 from raftkv.client import settings
 from raftkv.http import openapi
 from raftkv.redis.table import SPECS
@@ -86,7 +86,7 @@ def _calls(function: Callable[..., Any]) -> Iterator[str]:
 
 def command_line() -> Subjects:
     """docs/reference/commands.md is generated from the same catalogue."""
-    for row in (row for program in catalogue.programs() for row in program.all()):
+    for row in (row for program in programs() for row in program.all()):
         if not row.path.startswith(("raftkv kv ", "raftkv ctl ")):  # the same programs by another name
             yield row.path, (word for words in row.words for word in words if word.islower())
             for option in row.options:

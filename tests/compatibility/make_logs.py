@@ -24,10 +24,11 @@ from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.versioned import UnknownCommand
 from raftkv.raft.entry import Entry
 from tests.compatibility.logs import Log, path_of, replay, write_logs
-from tests.compatibility.old_release import COMMITS, ROOT
+from tests.compatibility.old_release import COMMITS, ROOT, old_module_command
 
 TESTS = ["tests/machines", "tests/backup/test_collections.py"]
-SELECTION = ["-m", "not (release or hypothesis)", "-k", "not (world or test_levels or malformed or test_determinism)"]
+RANDOM_TESTS = "world or test_levels or test_cluster_versions or malformed or test_determinism"
+SELECTION = ["-m", "not (release or hypothesis)", "-k", f"not ({RANDOM_TESTS})"]
 """Without the random tests, whose logs are large."""
 ENTRIES_MAX = 300
 BYTES_MAX = 100_000
@@ -101,9 +102,9 @@ def record_release(version: str) -> None:
     with tempfile.TemporaryDirectory() as checkout:
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", COMMITS[version]])
         subprocess.run(["tar", "-xC", checkout], input=archive, check=True)
-        for name in ("logs.py", "make_logs.py"):
+        for name in ("logs.py", "make_logs.py", "old_release.py", "archives.py", "renames.py"):
             shutil.copy(Path(__file__).with_name(name), Path(checkout, "tests", "compatibility"))
-        command = [sys.executable, "-m", "tests.compatibility.make_logs", "--record", path_of(version)]
+        command = old_module_command("tests.compatibility.make_logs", "--record", str(path_of(version)))
         subprocess.run(command, cwd=checkout, env={**os.environ, "PYTHONPATH": checkout}, check=True)
 
 

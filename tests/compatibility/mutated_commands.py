@@ -194,7 +194,7 @@ def mutated(role: str, numbers: Container[int]) -> Iterator[bytes]:
 
 
 def states(role: str, cluster_version: int) -> list[tuple[int, int]]:
-    """Return the numbers of shards and the cluster versions under which a release at `level` validates each command."""
+    """Return the shard counts and cluster versions under which a release at this version validates each command."""
     return [(SHARDS, cluster_version), (0, cluster_version), (SHARDS, 0)] if role == "group" else [(0, cluster_version)]
 
 

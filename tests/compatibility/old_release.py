@@ -80,13 +80,32 @@ def old_command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "raftkv", *arguments]
 
 
+def old_test_environment(version: str = VERSION) -> dict[str, str]:
+    """Return `old_environment`, in which today's tests can be imported too."""
+    environment = old_environment(version)
+    environment["PYTHONPATH"] += os.pathsep + str(ROOT)
+    return environment
+
+
+def old_module_command(module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module of the tests under an earlier release, which gets today's names."""
+    return [sys.executable, "-m", "tests.compatibility.renames", module, *arguments]
+
+
+def printed_by_baseline(program: str, *arguments: str) -> list[str]:
+    """Run a program with the baseline's package, today's names and today's tests. Return the lines of its output."""
+    prelude = "import raftkv, tests.compatibility.renames as r; r.add_current_names(); print(raftkv.__path__[0])\n"
+    command = [sys.executable, "-c", prelude + program, *arguments]
+    package, *lines = subprocess.check_output(command, env=old_test_environment(), text=True).splitlines()
+    assert Path(package).parent == old_source()
+    return lines
+
+
 def become_the_old_release(module: str, version: str = VERSION) -> None:
     """Run `python -m MODULE` again in the old environment, unless this process is in it already."""
     if Path(raftkv.__file__).is_relative_to(old_source(version)):
         return
-    environment = old_environment(version)
-    environment["PYTHONPATH"] += os.pathsep + str(ROOT)
-    os.execve(sys.executable, [sys.executable, "-m", module, *sys.argv[1:]], environment)
+    os.execve(sys.executable, old_module_command(module, *sys.argv[1:]), old_test_environment(version))
 
 
 def archive(version: str, *paths: str) -> bytes:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,7 +10,7 @@ from raftkv.cli.ctl.members import ReplicaName
 from raftkv.cli.tools.local import notes as local_notes
 from raftkv.cli.tools.local.members import new_process
 from raftkv.cli.tools.local.state import add_metrics, add_redis, load, new_state, save
-from tests.compatibility.old_release import old_environment
+from tests.compatibility.old_release import printed_by_baseline
 
 SAVE_AGAIN = """
 import sys
@@ -34,7 +32,7 @@ def test_the_state_file_goes_there_and_back(tmp_path: Path) -> None:
     new_process(state, ReplicaName("1", 3))
     save(tmp_path, state)
     local_notes.save(tmp_path, {"release": "0.2.0"})
-    subprocess.run([sys.executable, "-c", SAVE_AGAIN, str(tmp_path)], env=old_environment(), check=True)
+    printed_by_baseline(SAVE_AGAIN, str(tmp_path))
     state.processes[0].pid = 42
     assert load(tmp_path) == state
     assert local_notes.load(tmp_path) == {"release": "0.2.0"}

@@ -29,12 +29,9 @@ def test_its_package_is_that_of_the_history(version: str) -> None:
 
 
 def test_every_release_before_this_one_is_listed() -> None:
-    earlier = {
-        release: cluster_version for cluster_version, release in enumerate(PRESENT.first) if release != PRESENT.name
-    }
-    assert earlier.items() <= old_release.CLUSTER_VERSIONS.items() and list(old_release.CLUSTER_VERSIONS) == list(
-        old_release.COMMITS
-    )
+    earlier = {release: number for number, release in enumerate(PRESENT.first) if release != PRESENT.name}
+    assert earlier.items() <= old_release.CLUSTER_VERSIONS.items()
+    assert list(old_release.CLUSTER_VERSIONS) == list(old_release.COMMITS)
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])

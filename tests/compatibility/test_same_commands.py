@@ -5,9 +5,7 @@ Otherwise replicas of two releases would diverge. msgspec takes part in that dec
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 
 import msgpack
 import pytest
@@ -15,7 +13,7 @@ import pytest
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
 from raftkv.machines.rules import refuse
 from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
-from tests.compatibility.old_release import CLUSTER_VERSIONS, ROOT, VERSION, old_environment
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION, old_module_command, old_test_environment
 
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
 
@@ -37,11 +35,10 @@ def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_byte
 @pytest.mark.long
 @pytest.mark.parametrize("role", CODECS)
 def test_mutated_commands_get_the_same_verdicts(role):
-    environment, numbers = old_environment(), numbers_of(role)
-    environment["PYTHONPATH"] += os.pathsep + str(ROOT)
-    program = [sys.executable, "-m", "tests.compatibility.mutated_commands", role, *map(str, numbers)]
+    numbers = numbers_of(role)
+    program = old_module_command("tests.compatibility.mutated_commands", role, *map(str, numbers))
     codec, differences, counts = CODECS[role], [], {True: 0, False: 0}
-    with subprocess.Popen(program, env=environment, stdout=subprocess.PIPE) as old:
+    with subprocess.Popen(program, env=old_test_environment(), stdout=subprocess.PIPE) as old:
         for encoded, expected in zip(mutated(role, numbers), msgpack.Unpacker(old.stdout), strict=True):
             command = codec.decode(encoded)
             for state, theirs in zip(states(role, CLUSTER_VERSIONS[VERSION]), expected, strict=True):

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
-from tests.compatibility.old_release import CLUSTER_VERSIONS, ROOT, VERSION, old_environment, old_source
+from tests.compatibility.old_release import CLUSTER_VERSIONS, VERSION, printed_by_baseline
 from tests.compatibility.user_stream import digest
 from tests.machines.streams import state_digest
 
@@ -17,20 +12,7 @@ pytestmark = pytest.mark.long
 
 SEEDS = range(100, 115)
 
-
-def printed_by_baseline(program: str) -> list[str]:
-    """Run a program with the baseline's package and today's tests."""
-    environment = old_environment()
-    environment["PYTHONPATH"] += os.pathsep + str(ROOT)
-    command = [sys.executable, "-c", f"import raftkv; print(raftkv.__path__[0]); {program}"]
-    package, *lines = subprocess.check_output(command, env=environment, text=True).splitlines()
-    assert Path(package).parent == old_source()
-    return lines
-
-
-OLD_VERSIONS = [
-    pytest.param(cluster_version, marks=pytest.mark.release) for cluster_version in range(CLUSTER_VERSIONS[VERSION])
-]
+OLD_VERSIONS = [pytest.param(each, marks=pytest.mark.release) for each in range(CLUSTER_VERSIONS[VERSION])]
 """In CI, `STATES` in tests/machines/test_cluster_versions.py and the recorded logs stand for these."""
 
 
