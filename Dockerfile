@@ -50,7 +50,7 @@ COPY --from=compiler /dist /dist
 # The manual is added here, to the place that it has in other wheels, so that editing a page compiles nothing.
 COPY . .
 RUN /opt/raftkv/bin/pip install --no-cache-dir --no-deps /dist/*.whl && \
-    manual=$(echo /opt/raftkv/lib/python3*/site-packages/raftkv/cli/manual/files) && \
+    manual=$(echo /opt/raftkv/lib/python3*/site-packages/raftkv/cli/tools/manual/files) && \
     cp -R CHANGELOG.md CONTRIBUTING.md compose deploy docs examples "$manual" && chmod -R a+rX "$manual" && \
     scripts/start-quietly /opt/raftkv/bin && \
     /opt/raftkv/bin/pip uninstall --yes --quiet setuptools pip

@@ -37,11 +37,10 @@ runpy.run_module("raftkv", run_name="__main__")
 async def client(port: int) -> None:
     """Run each `ROUNDS WORKLOAD` of standard input, and acknowledge it."""
     import raftkv
-    from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.slots import shard_of
 
     controllers = [f"127.0.0.1:{port}"]
-    async with Controllers(controllers, timeout_s=60) as admin, raftkv.RaftKV(controllers, timeout_s=60) as kv:
+    async with raftkv.Controllers(controllers, timeout_s=60) as admin, raftkv.RaftKV(controllers, timeout_s=60) as kv:
         await admin.join({1: [f"127.0.0.1:{port + n}" for n in (1, 2, 3)], 2: [f"127.0.0.1:{port + 4}"]})
         owners = (await admin.query()).owners
         while not await admin.coordinators():  # noqa: ASYNC110
