@@ -1,37 +1,36 @@
 """The client SDK: routing, retries, exactly-once writes and transactions.
 
-These modules define the public API, which programs import from `raftkv` (docs/using/python.md).
+Programs import the public API from `raftkv` (docs/using/python.md). To follow one `put`, read `kv.py`, `core.py`,
+`rpc/cluster.py` and `rpc/calls.py`.
 
-    connecting         `connect` and `connect_async`
-    kv                 `RaftKV`: the asyncio key-value client; values has its results, and argument validation
-    transactions       one transaction; attempts retries it until it commits, and txn_status looks up its outcome
-    snapshots          consistent reads
-    watch/, recipes/   watches; named locks, elections and kept keys
-    controllers        `Controllers`: the shard map, and the status of any daemon
-    users, members, losses
-                       its changes of users and of group membership, and the data lost with a group's disks
-    sync, sync_transactions, sync_snapshots, sync_watch
-                       blocking, thread-safe versions of all these
+    connecting    `connect` and `connect_async`
+    kv            `RaftKV`: the asyncio key-value client
+    core          `ClientCore`, its base class: routes reads, writes and scans
+    values        the results of reads, and argument validation
+    writes        builds the command for a single-key write
+    batches       groups writes by shard or group
+    multi_get     reads several keys atomically
+    snapshots     `Snapshot`: consistent reads of the whole store
+    pinned        a client core that reads from one snapshot
+    collections   requests on hashes, lists, sets, sorted sets and streams
+    settings      locates the cluster; also for the CLI
+    access        selects the TLS files and credentials; also for the CLI
+    tracing       OpenTelemetry spans; imported only if the program has a tracer provider
+    forks         fork safety
+    tasks         runs coroutines concurrently
 
-Internal packages:
+    rpc/          sends a request to the right leader, and retries it
+    txn/          `Transaction`: its reads, locks, commit and retries
+    ranges/       scans, counts, deletes and copies key ranges
+    watch/        `Watch`: streams of changes
+    recipes/      named locks, elections and kept keys
+    undo/         retention rules, past changes, and undo
+    admin/        `Controllers`: inspects and changes a cluster
+    blocking/     the blocking, thread-safe API
 
-    rpc/               sends a request to the right leader, and retries it
-    txn/               a transaction's locks and its commit
-    ranges/            scans, counts and deletions of key ranges
-    undo/              retention rules, past changes, and undo
-    admin/             inspects and changes a cluster
-    blocking/          runs the asyncio client for the blocking API
+`RaftKV` calls the features, and they depend only on `ClientCore`. The exception is `snapshots`, which reuses the
+reading methods of `RaftKV`.
 
-Internal modules:
-
-    settings, access   locate the cluster, and select the TLS files and credentials; also for the CLI
-    direct, hedging    the fast path: a first attempt on a blocking socket, and dialling several replicas at once
-    multi_get          reads several keys atomically
-    writes, batches    build the command for a write, and group writes by shard or group
-    collections        requests on hashes, lists, sets, sorted sets and streams
-    tracing            OpenTelemetry spans; imported only if the program has a tracer provider
-    forks, tasks       fork safety, and concurrent coroutines
-
-The SDK never imports storage or daemons. `direct`, `hedging`, `settings` and `access` avoid slow imports, for one-shot
-commands.
+The SDK never imports storage or daemons. `rpc/direct.py`, `rpc/hedging.py`, `settings` and `access` avoid slow imports,
+for one-shot commands.
 """

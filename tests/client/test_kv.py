@@ -41,7 +41,7 @@ from tests.wire import ReadOp
 
 
 def identities(asked: list[Asked]) -> set[tuple[Any, ...]]:
-    """(shard, client id, seq, first unacked, stamp) of each WRITE."""
+    """(shard, client id, seq, first unacked, timestamp) of each WRITE."""
     return {tuple(request.command[1:6]) for request in asked}
 
 

@@ -60,7 +60,7 @@ def test_a_group_that_has_moved_is_found_though_the_map_is_the_same() -> None:
     with_cluster(run, MovingCluster)
 
 
-def test_a_group_is_found_whose_places_others_have_taken() -> None:
+def test_a_group_is_found_whose_addresses_others_have_taken() -> None:
     async def run(cluster: FakeCluster) -> None:
         assert isinstance(cluster, MovingCluster)
         async with client(cluster) as kv:

@@ -78,7 +78,7 @@ class TxnCluster(FakeCluster):
         self.groups_and_time()
 
     def groups_and_time(self) -> None:
-        """Every group takes the map; all of them the map time."""
+        """Every group takes the map; all of them the cluster time."""
         for gid in self.gids:
             if gid not in self.machines:
                 self.machines[gid] = Replica(KvMachine(gid))

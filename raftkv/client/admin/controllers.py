@@ -325,7 +325,7 @@ class Controllers:
         return _status(await self._ask_one(self._cluster.call("status"), address, GetStatus()))
 
     async def raise_level(self, number: int) -> None:
-        """Raise the cluster version (level) to `number`. The controllers are upgraded first, and the groups follow.
+        """Raise the cluster version to `number`. The controllers are upgraded first, and the groups follow.
 
         `admin/upgrade.py` checks whether the cluster is ready. Afterwards the cluster may use the features of the
         new version, and releases that don't support that version can no longer open the data.
@@ -476,7 +476,7 @@ class Controllers:
     async def _change(self, name: str, change: ControlCommand, command: str | None = None) -> int:
         """Execute a command at the controllers. Return the number in its result, usually the new configuration's."""
         call = self._cluster.call(name, is_write=True, command=command)
-        await self._cluster.router.shard_map(call)  # brings the map time, with which the command is stamped
+        await self._cluster.router.shard_map(call)  # brings the cluster time, for the command's timestamp
         return await self._cluster.write(call, CONTROLLERS_SHARD, change, int)
 
     async def _ask_one(self, call: Call, address: str, request: Request) -> Any:

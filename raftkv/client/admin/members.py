@@ -1,7 +1,7 @@
 """Read-only view of group membership, built from the replicas' status. `Controllers.change_members` changes it.
 
-Raft identifies a replica by the member ID (`number`) of its data directory. Operators use the replica ID (`place`, the
-2 in 1/2). During a replacement, the old and new members have the same replica ID.
+Raft identifies a replica by the member ID (`number`) of its data directory. Operators use the replica ID (the 2 in
+1/2). During a replacement, the old and new members have the same replica ID.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Member(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A change of members that is under way: the numbers of the replica that joins, and of the one that leaves or -1.
+    """A change of members that is in progress: the numbers of the replica that joins, and of the one that leaves or -1.
 
     `waits_for` is a text for people; empty if the plan goes on, or if the answer isn't the leader's.
     """
@@ -77,9 +77,9 @@ class Plan(NamedTuple):
 class Members:
     """The members of a group as one replica knows them.
 
-    `index` is the place of this membership in the group's log: another membership has a higher one. It is -1 if the
-    replica belongs to no group yet. `waiting` has the place and address of each daemon with an empty directory that
-    waits to be admitted.
+    `index` is the index of this membership in the group's log: a later membership has a higher one. It is -1 if the
+    replica belongs to no group yet. `waiting` has the replica ID and address of each daemon with an empty directory
+    that waits to be admitted.
     """
 
     members: tuple[Member, ...]
@@ -88,7 +88,7 @@ class Members:
     waiting: tuple[tuple[int, str], ...] = ()
 
     def at(self, replica_id: int) -> tuple[Member, ...]:
-        """Return the members in a place. While one replaces another, the older one comes first."""
+        """Return the members with this replica ID. While one replaces another, the older one comes first."""
         return tuple(
             sorted((each for each in self.members if each.replica_id == replica_id), key=lambda each: each.number)
         )
@@ -159,7 +159,7 @@ class View(NamedTuple):
 
     @property
     def waiting(self) -> dict[str, int]:
-        """The place of each daemon with an empty directory that waits to be admitted, by its address.
+        """The replica ID of each daemon with an empty directory that waits to be admitted, by its address.
 
         It may have reached only some of the replicas. One that is being admitted already is left out, and one that is
         `mistaken`.
@@ -203,19 +203,19 @@ class View(NamedTuple):
         """Return the answer of a member; None if it is silent.
 
         The member may have been asked at another address than the one in the log, such as a name of its host. A daemon
-        with an empty directory isn't the member in whose place it waits.
+        with an empty directory isn't the member that it waits to replace.
         """
         members = self.members
         assert members is not None
-        formed = {
+        bootstrapped = {
             asked: answer for asked, answer in self.answers.items() if members.index < 0 or answer["state"] != UNFORMED
         }
-        for asked, answer in formed.items():
+        for asked, answer in bootstrapped.items():
             if member.address in (asked, answer["address"]):
                 return answer
         if len(members.at(member.replica_id)) > 1:
             return None
-        return next((answer for answer in formed.values() if answer["replica"] == member.replica_id), None)
+        return next((answer for answer in bootstrapped.values() if answer["replica"] == member.replica_id), None)
 
 
 def members_of(answer: StatusReply) -> Members:

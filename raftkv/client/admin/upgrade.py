@@ -24,9 +24,9 @@ REFUSES = "refuses this client, because it has an old user table or another clus
 class DaemonRelease(NamedTuple):
     """What one daemon says of its release. `release` is None if the daemon doesn't answer.
 
-    `place` is how operators write the daemon, such as 1/0 for replica 0 of group 1. `waits_for` is why the group that
-    it leads can't go to the controllers' level. `refuses` is set if it runs, but refuses the client. `hazard`
-    is what would make it exit at SECURE_VERSION.
+    `replica_name` is how operators write the daemon, such as 1/0 for replica 0 of group 1. `waits_for` is why the group
+    that it leads can't go to the controllers' cluster version. `refuses` is set if it runs, but refuses the client.
+    `hazard` is what would make it exit at SECURE_VERSION.
     """
 
     replica_name: str
@@ -54,22 +54,22 @@ class Releases(NamedTuple):
 
     @property
     def cluster_version(self) -> int:
-        """The level that all daemons have reached. Those that don't answer don't count."""
+        """The cluster version that all daemons have reached. Those that don't answer don't count."""
         return min((daemon.cluster_version for daemon in self.daemons if daemon.release is not None), default=0)
 
     @property
     def ordered(self) -> int:
-        """The level of the controllers, to which all other groups are to go."""
+        """The cluster version of the controllers, to which all other groups are to go."""
         return max((daemon.cluster_version for daemon in self.daemons if daemon.group == "controller"), default=0)
 
     @property
     def highest(self) -> ClusterVersion:
-        """The highest level that any daemon knows."""
+        """The highest cluster version that any daemon knows."""
         cluster_versions = max((daemon.cluster_versions for daemon in self.daemons), key=len)
         return ClusterVersion(len(cluster_versions) - 1, cluster_versions[-1])
 
     def refusals(self, cluster_version: ClusterVersion) -> list[str]:
-        """Return why the cluster can't go to `level` now: the silent, old and unsafe daemons, and what to do."""
+        """Return why the cluster can't go to this version now: the silent, old and unsafe daemons, and what to do."""
         found = []
         for daemon in self.daemons:
             if daemon.refuses:
@@ -86,9 +86,9 @@ class Releases(NamedTuple):
         return [daemon for daemon in self.daemons if daemon.release is None]
 
     def behind(self, cluster_version: ClusterVersion) -> list[DaemonRelease]:
-        """Return the daemons that aren't at `level` yet.
+        """Return the daemons that aren't at this cluster version yet.
 
-        A silent daemon counts only if no other one of its group is at that level: otherwise it follows when it is back.
+        A silent daemon counts only if no other one of its group has the version: otherwise it follows when it is back.
         """
         there = {daemon.group for daemon in self.daemons if daemon.cluster_version >= cluster_version.number}
         return [

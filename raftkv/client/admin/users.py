@@ -107,7 +107,7 @@ async def submit(cluster: Cluster, command: str, change: ControlCommand) -> tupl
     """Have the controllers execute a command. Also return whether it revoked a credential or a permission."""
     call = cluster.call(command, is_write=True)
     call.has_hashes = _has_hashes(change)
-    await cluster.router.shard_map(call)  # brings the cluster time, with which the command is stamped
+    await cluster.router.shard_map(call)  # brings the cluster time, for the command's timestamp
     outcome = Outcome.unpack(await cluster.write(call, CONTROLLERS_SHARD, change, int))
     return UserChange(outcome.num, outcome.has_changed), outcome.has_revoked
 

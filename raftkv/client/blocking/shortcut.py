@@ -1,9 +1,9 @@
 """`Shortcut`: the fast path of `SyncRaftKV`, which first attempts a single-key request in the calling thread.
 
-It uses `direct`, only reads the general client's cached shard map and leaders, and shares that client's sessions. If
-anything is not cached, or the attempt isn't a plain success, the request continues in the event loop. So do all
-requests of a client with the cluster key, whose proof only the event loop makes, and those of greenlets, because a
-blocking socket would stall all other greenlets.
+It uses `rpc/direct.py`, only reads the general client's cached shard map and leaders, and shares that client's
+sessions. If anything is not cached, or the attempt isn't a plain success, the request continues in the event loop. So
+do all requests of a client with the cluster key, whose proof only the event loop makes, and those of greenlets, because
+a blocking socket would stall all other greenlets.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The retry loop: attempts one request until it succeeds, fails permanently, or reaches its deadline.
 
 The same loop serves controllers, groups and coordinators; a `Route` selects the server. No attempt is sent after the
-request has ended. `retry` decides what follows a failed attempt.
+request has ended. `retry.py` decides what follows a failed attempt; read its worked example of a failover first.
 """
 
 from __future__ import annotations

@@ -1,7 +1,33 @@
-"""The retry policy: definite and indefinite failures, deadlines and backoff.
+"""The retry policy: whether to retry a failed attempt, and what to tell the application if the request fails.
 
-An error is definite only for its own attempt. Once an attempt of a write has an unknown outcome, no later error means
-"not applied", unless it was logged as the request's reply. This module never does I/O: it decides, and `calls` acts.
+A client that gets no reply to a write can't tell whether the request was lost or only its reply. It must retry to
+survive a failover, but the write must not be applied twice, and must never be reported as failed if it may have been
+applied. The servers prevent the former: all attempts carry the same client ID and sequence number (`sessions.py`). This
+module prevents the latter.
+
+For example, a client calls `incr("visits")` on a group with the replicas A, B and C:
+
+    attempt  replica  what happens                                        result          `Call.unknown`
+    1        A        The leader replicates the write, and then crashes.  ConnectionLost  true
+    2        B        The election is still in progress.                  NotLeader       true
+    3        C        The new leader has applied the write of attempt 1.  the new value
+
+C recognizes the sequence number, and returns the first attempt's result without incrementing again. Now suppose that
+the deadline passes after attempt 2. NotLeader is a definite error, but it only proves that attempt 2 had no effect, so
+the application gets OutcomeUnknown. If A had refused the connection instead, no attempt could have been applied, and
+the application would get Timeout.
+
+`judge` applies these rules in order, using the attributes of the error's class (`protocol/errors.py`):
+
+1. A `final` error, such as CasMismatch, was logged as the request's reply. It holds for all attempts, and is raised.
+2. An error that isn't `definite` makes the outcome of a write unknown, for all later attempts too. A read has no
+   effect, so its outcome is never unknown.
+3. Unless the error's `retry` policy is "never", the client retries: at the same replica, at another one, or after
+   refreshing the shard map.
+4. Otherwise the error is raised, or OutcomeUnknown if the outcome is unknown.
+
+Retries back off exponentially, with jitter, but a redirect to an untried replica is followed at once. When the deadline
+passes, `Call.deadline_error` chooses the error. This module never does I/O: it decides, and `calls.py` acts.
 """
 
 from __future__ import annotations

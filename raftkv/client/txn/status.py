@@ -22,7 +22,7 @@ SHARDS_AT_ONCE = 16
 NO_TXID = "a transaction id must be 16 bytes, of which the first 8 are a timestamp"
 
 LIFETIME_MS = 3_600_000
-"""How long servers keep the outcome of a transaction at least, by the controllers' clock (map time)."""
+"""How long servers keep the outcome of a transaction at least, by the cluster time."""
 
 
 class TxnStatus(StrEnum):

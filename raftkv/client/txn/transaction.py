@@ -526,9 +526,9 @@ class Transaction(TransactionCore):
         return not self._is_confirmed or len(self._versions) > max(1, self._read_together)
 
     async def _make_age(self) -> bytes:
-        """Return the age for a transaction that asks for its first lock now: the map time, and 8 bytes of its id.
+        """Return the age for a transaction that asks for its first lock now: the cluster time, and 8 bytes of its ID.
 
-        The map time in it is at most a second old, so that a client that has idled doesn't make its transactions older.
+        That time is at most a second old, so that a client that has idled doesn't make its transactions older.
         """
         router = self._cluster.router
         await router.freshen_cluster_time(self._call("age of a transaction", None), AGE_STEP_S)

@@ -1,12 +1,35 @@
-"""Sorts a prefix's changes into eras, before, during and after a period, without splitting a transaction.
+"""Decides which changes of a prefix belong to the period that is to be undone, without splitting a transaction.
 
-The shards' clocks differ, and a transaction takes effect in each at its own time. So a change belongs to the earliest
-era among:
+Each shard journals its changes by the clock of its group's leader. These clocks differ, and the shards of a transaction
+vote for it and apply it at different times. Selecting changes by their times alone could therefore undo the debit of a
+transfer and keep its credit. So `UndoCut` assigns each change to an era (before, during or after the period), and gives
+all changes of a transaction the same one.
+
+For example, take the period from time 100 to 140, and the transactions T and U:
+
+    shard  key  transaction  voted  applied    era by time  final era
+    1      a    T             98     99        before       before
+    2      b    T            101    102        during       before (rule 2)
+    2      b    none                120        during       during
+    1      c    U            139    141        after        during (rule 4)
+    2      d    none                142        after        during (rule 3)
+    2      d    U            143    145        after        during (rule 4)
+    1      e    none                150        after        after
+
+T changed `a` before the period, so all of T stays, and the undo restores `b` to the value that T wrote. One of U's
+votes is in the period, so all of U is undone. The plain write of `d` at 142 precedes U's, and a key's eras must ascend
+with its revisions, so that write is undone too. The undo leaves `a` and `e` alone.
+
+In general, a change belongs to the earliest of these eras:
 
 1. that of the time at which it was applied;
 2. those of the other changes of its transaction;
 3. those of the later changes of its key;
-4. that of its transaction's votes, which is the period if they overlap it. Each vote's time thus selects the whole.
+4. that of its transaction's votes, which is "during" if the interval from the first vote to the last overlaps the
+   period. So a period that contains the time of one vote selects the whole transaction, unless rules 1 to 3 put it
+   earlier.
+
+Moving one change to an earlier era can move others, so the rules are applied until nothing changes.
 
 An edit of a collection outside a transaction has a revision, but no record. Unless a record proves that it was before
 or after the period, it counts as a change during it.

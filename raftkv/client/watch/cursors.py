@@ -1,4 +1,4 @@
-"""A watcher's place in the history of each group, and its encoding as a token. This module does no I/O.
+"""A watcher's position in the history of each group, and its encoding as a token. This module does no I/O.
 
 Each watched shard is in exactly one cursor, either followed or awaited. A cursor follows a shard up to the marker that
 says where the shard went. The destination's cursor then awaits the shard, and follows it from its arrival on.
@@ -26,7 +26,7 @@ DECOMPRESSED_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 class Cursor(NamedTuple):
-    """The watcher's place at one group. `WatchPoll` describes the fields; `shards` is a set of bits."""
+    """The watcher's position at one group. `WatchPoll` describes the fields; `shards` is a set of bits."""
 
     position: int = 0
     config_num: int = 0

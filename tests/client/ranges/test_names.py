@@ -9,7 +9,7 @@ import pytest
 from raftkv.client.collections import Collections
 from raftkv.client.ranges.scan import Scanner
 from raftkv.machines.collections import operations as op
-from raftkv.machines.shardkv.keys import ranges as range_reads
+from raftkv.machines.shardkv.keys import ranges
 from raftkv.protocol.errors import BadRequest
 from tests.daemons.coordinator.rig import TxnRig
 
@@ -30,7 +30,7 @@ async def listed(kv, *prefix, **options):
 @pytest.mark.parametrize("seed", [3, 4])
 def test_ls_agrees_with_a_model(seed, monkeypatch):
     rng = random.Random(seed)
-    monkeypatch.setattr(range_reads, "SEEKS_MAX", 3 if seed % 2 else 256)
+    monkeypatch.setattr(ranges, "SEEKS_MAX", 3 if seed % 2 else 256)
     monkeypatch.setattr("raftkv.daemons.shardkv.purges.Purges.applied", lambda _: None)  # expired rows stay
 
     def random_key(most):

@@ -438,7 +438,7 @@ def test_whoever_waits_is_told_that_it_lost_another_lock() -> None:
 
 
 def test_age_counts_from_the_first_lock_by_a_fresh_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who has known the map time for long takes no lock from whoever locked since."""
+    """A client with an old cluster time takes no lock from a transaction that has locked since."""
     monkeypatch.setattr(transaction, "AGE_STEP_S", 0.05)
 
     async def run(cluster: TxnCluster) -> None:
