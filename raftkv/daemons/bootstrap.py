@@ -31,7 +31,7 @@ from raftkv.storage.store import Store
 log = logging.getLogger("raftkv.daemons.daemon")
 
 BOOTSTRAP_RETRY_S = 2.0
-"""How often a replica whose group was founded with other stores asks whether it has been given up."""
+"""How often a replica whose group has bootstrapped with other stores asks whether it has been declared lost."""
 WAITING_NOTICE_S = 5.0
 """How often a daemon whose group isn't formed yet logs what it waits for."""
 
@@ -61,7 +61,7 @@ class FirstStart:
         self._first: Membership | None = None
         """The membership with which a new group would begin, as far as this replica has heard of the others."""
         self._initial_members: tuple[tuple[int, bytes], ...] = ()
-        """The stores that the controllers have noted as the founders of this group, once they have."""
+        """The stores that the controllers have noted as the initial members of this group, once they have."""
         self._first_start: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -104,17 +104,17 @@ class FirstStart:
         store.form(membership, HardState(), durable)
 
     async def _bootstrap_group(self) -> None:
-        """Ask the controllers whether these stores may found the group, until they may.
+        """Ask the controllers whether these stores may bootstrap the group, until they may.
 
-        They may not if others have founded it. Then its directories are lost, or not mounted, and this replica waits
-        until one of them is back, or until an operator gives the group up.
+        They may not if others have bootstrapped it. Then its directories are lost, or not mounted, and this replica
+        waits until one of them is back, or until an operator declares the group lost.
         """
         options = self._options
         while not self._joining and not self._peers.bootstrap.missing():
             first = self._first
             assert first is not None
             try:
-                allowed = await may_found(options, self._store, first.stores, self._rng)
+                allowed = await may_bootstrap(options, self._store, first.stores, self._rng)
             except RaftKVError as error:
                 log.debug("%s: can't ask the controllers whether the group may bootstrap: %s", options.name, error)
                 await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
@@ -181,12 +181,12 @@ class FirstStart:
                 )
 
 
-async def may_found(
+async def may_bootstrap(
     options: DaemonOptions, store: Store, stores: Sequence[tuple[int, bytes]], rng: random.Random
 ) -> bool:
-    """Return whether these `stores`, (place, store id) each, may found the group of this daemon.
+    """Return whether these `stores`, (replica ID, store ID) each, may bootstrap the group of this daemon.
 
-    They may if the controllers have noted them, and may not if the group was founded with other stores. Raise
+    They may if the controllers have noted them, and may not if the group has other initial members. Raise
     RaftKVError while no leader of the controllers answers.
     """
     calls = GroupCalls(named_client(options, store), "controller", ssl=options.client_ssl)

@@ -2,7 +2,7 @@
 
 A module imports only from those listed below it:
 
-    listener      accepts clients
+    listener      accepts clients; it is what the daemon sees of the gateway (`daemons/gateway.py`)
     connection    one client's socket: buffers and backpressure
     tunnel        the connection of a client that another node forwards
     pipeline      one client's commands, started and answered in order

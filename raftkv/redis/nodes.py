@@ -54,7 +54,7 @@ class GatewayNode(NamedTuple):
         return hashlib.sha1(self.address.encode(), usedforsecurity=False).hexdigest()
 
     @property
-    def place(self) -> tuple[str, int]:
+    def endpoint(self) -> tuple[str, int]:
         """Host and port of the Redis listener."""
         return parse_address(self.redis)
 
@@ -135,10 +135,10 @@ class Nodes:
         if not shards:
             return None
         shard = slot * shards // SLOTS
-        leader = self.leader(self._options.gid if machine.serves(shard) else machine.placement.holder(shard))
+        leader = self.leader(self._options.gid if machine.serves(shard) else machine.endpointment.holder(shard))
         if leader is None or leader.address == self._options.address:
             return None
-        host, port = leader.place
+        host, port = leader.endpoint
         return Refusal(f"MOVED {slot} {host}:{port}")
 
     # ---- what CLUSTER shows
@@ -160,7 +160,7 @@ class Nodes:
 
     def slots(self) -> list[object]:
         return [
-            [first, last, *([node.place[0].encode(), node.place[1], node.id.encode(), []] for node in nodes)]
+            [first, last, *([node.endpoint[0].encode(), node.endpoint[1], node.id.encode(), []] for node in nodes)]
             for first, last, gid in self.ranges()
             if (nodes := self.of_group(gid))
         ]
@@ -172,9 +172,9 @@ class Nodes:
                 b"nodes": [
                     {
                         b"id": node.id.encode(),
-                        b"port": node.place[1],
-                        b"ip": node.place[0].encode(),
-                        b"endpoint": node.place[0].encode(),
+                        b"port": node.endpoint[1],
+                        b"ip": node.endpoint[0].encode(),
+                        b"endpoint": node.endpoint[0].encode(),
                         b"role": b"master" if node.leads else b"replica",
                         b"replication-offset": 0,
                         b"health": b"online",
@@ -193,7 +193,7 @@ class Nodes:
             master = nodes[0].id if nodes else "-"
             ranges = " ".join(f"{first}-{last}" for first, last, owner in self.ranges() if owner == gid)
             for node in nodes:
-                host, port = node.place
+                host, port = node.endpoint
                 flags = "myself," if node.address == self._options.address else ""
                 flags += "master" if node.leads else "slave"
                 line = f"{node.id} {host}:{port}@{port} {flags} {'-' if node.leads else master} 0 0 1 connected"

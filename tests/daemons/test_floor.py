@@ -50,8 +50,8 @@ def problem(process):
     return process.daemon.status()["not_ready"][0]
 
 
-def replicas(rig, places):
-    return [process for group in rig.cluster.groups for process in group.processes[places]]
+def replicas(rig, replica_ids):
+    return [process for group in rig.cluster.groups for process in group.processes[replica_ids]]
 
 
 def test_new_cluster_passes_the_floor_on_its_way_to_the_highest_version():

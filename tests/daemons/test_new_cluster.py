@@ -1,4 +1,4 @@
-"""The level at which a new cluster begins."""
+"""The cluster version at which a new cluster begins."""
 
 import pytest
 

@@ -184,7 +184,7 @@ def _asked_by(job: Job) -> Any:
 
 @cache
 def _interpreter() -> Interpreter:
-    return Interpreter(MEMORY_BYTES_MAX, lambda cluster_version, text: None)
+    return Interpreter(MEMORY_BYTES_MAX, lambda level, text: None)
 
 
 class InlineWorker:

@@ -25,7 +25,7 @@ def lost_group_bootstrapped_again(patch: pytest.MonkeyPatch) -> None:
     async def always(*_: Any) -> bool:
         return True
 
-    patch.setattr(bootstrap, "may_found", always)
+    patch.setattr(bootstrap, "may_bootstrap", always)
 
 
 def copy_admitted(patch: pytest.MonkeyPatch) -> None:

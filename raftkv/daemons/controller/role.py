@@ -74,7 +74,7 @@ class ControllerRole:
         self.leader: LeaderTerm | None = None
         self._context = context
         self._options = options
-        self._founded_at = [address for _, address in sorted(options.peers.items())]
+        self._initial_addresses = [address for _, address in sorted(options.peers.items())]
         """The controllers' addresses, as long as their log doesn't have them."""
         self._tasks = tasks
         self._replica = replica
@@ -182,7 +182,7 @@ class ControllerRole:
         if self.leader is None:
             raise self._replica.not_leader()
         nodes = self.leader.reconciler.hazards(kind)
-        own = [address for _, address in seats_of(self._replica.raft.membership)] or self._founded_at
+        own = [address for _, address in seats_of(self._replica.raft.membership)] or self._initial_addresses
         return await find_hazards(self._options, self._store, [*own, *self.replicas()], nodes, kind)
 
     def _unlisted(self, command: DeclareLost) -> list[int]:
@@ -285,7 +285,7 @@ class ControllerRole:
             machine.last_ended_leave,
             list(machine.coordinators.items()),
             [cluster_version.number, cluster_version.release],
-            located or self._founded_at,
+            located or self._initial_addresses,
             list(departed.items()),
             encode_losses(machine.losses(config.num)),
             machine.restore,

@@ -20,8 +20,8 @@ from raftkv.protocol.limits import ID_BYTES
 log = logging.getLogger("raftkv.daemons.controller")
 
 TICK_S = 1.0
-"""How often the leader lets map time, the cluster's common clock, advance when nothing else is logged. Explicit locks
-live for ten seconds of map time."""
+"""How often the leader advances cluster time when nothing else is logged. Explicit locks
+live for ten seconds of cluster time."""
 BOOTSTRAP_WAIT_S = 3.0
 """How long a new cluster waits until all its controllers have reported their highest cluster version. After that it
 begins at the floor."""
@@ -40,7 +40,7 @@ class LeaderTerm:
         self._tasks = context.tasks.child()
         self.reconciler = Reconciler(context, machine, totals, self._tasks)
         if not machine.cluster_id:
-            self._tasks.start(self._found_cluster(), "found-cluster")
+            self._tasks.start(self._bootstrap_cluster(), "found-cluster")
         self._tick_timer = self._loop.call_later(TICK_S, self._tick)
 
     def close(self) -> None:
@@ -48,14 +48,14 @@ class LeaderTerm:
         self._tick_timer.cancel()
         self.reconciler.close()
 
-    async def _found_cluster(self) -> None:
+    async def _bootstrap_cluster(self) -> None:
         """Initialize the cluster if there is none yet: raise the cluster version, then log the cluster's new ID.
 
         The version is the highest that all controllers support, or the floor if one doesn't report its own within
         BOOTSTRAP_WAIT_S. Several leaders may propose an ID; the first one in the log counts.
 
         After a crash of all controllers, an existing cluster's id may be in the log and not applied yet. So this first
-        waits until the log is applied: only the operator may raise the level of an existing cluster.
+        waits until the log is applied: only the operator may raise the version of an existing cluster.
         """
         while True:
             try:

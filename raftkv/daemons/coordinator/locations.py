@@ -21,11 +21,11 @@ class ShardLocations:
         self.latest: ShardMap | None = None
         """The latest shard map; None before the first one has come."""
         self.given_up_ms = 0
-        """The map time at which the cluster last gave up all that was in its shards; 0 if it never did."""
+        """The cluster time at which the cluster last gave up all that was in its shards; 0 if it never did."""
         self.moved: Mapping[int, tuple[str, ...]] = {}
         """The present addresses of groups that have left the latest map and live elsewhere since then, by gid."""
         self.coordinators_lost: Mapping[int, int] = {}
-        """When groups of coordinators were given up as lost, by gid, in map time."""
+        """When groups of coordinators were given up as lost, by gid, in cluster time."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when `group_of` may have changed for some shard."""
         self._maps: dict[int, ShardMap] = {}

@@ -18,7 +18,7 @@ class TermView:
         self.cluster_time_ms = 0
         """The latest cluster time; 0 before the first reply."""
         self.heard_s = 0.0
-        """When `map_time_ms` was last raised, in loop time."""
+        """When `cluster_time_ms` was last raised, in loop time."""
         self.asked_s = 0.0
         """When the request for that reply was sent."""
         self.is_cut_off = False

@@ -114,9 +114,9 @@ class GroupCalls:
         """The way to each leader that can't be reached from here, by gid."""
         self._looking: dict[asyncio.Task[None], None] = {}
         self._cluster_version = 0
-        """This group's level as the open connections named it in their hellos. When it changes, they are made anew."""
+        """The cluster version in the hellos of the open connections. When the group's changes, they are reopened."""
         self._generation = 0
-        """Counts the calls of `close`. A dial that began before the last one may have sent an outdated level."""
+        """Counts the calls of `close`. A dial that began before the last one may have sent an outdated version."""
 
     def send(
         self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None], timeout_s: float = ANSWER_S

@@ -52,9 +52,9 @@ log = logging.getLogger("raftkv.daemons.map_follower")
 LONG_POLL_MS = 1_000
 """How long a controller may wait with its answer to a poll while there is no new configuration.
 
-So while a controller answers, the map time known here is never older than this; the expiry of new locks is reckoned
-from it. Map times are also logged at this pace while locks are held, and while old sessions are dropped: each logged
-map time drops a bounded number of sessions.
+So while a controller answers, the cluster time known here is never older than this; the expiry of new locks is reckoned
+from it. Cluster time is also logged at this pace while locks are held, and while old sessions are dropped: each logged
+cluster time drops a bounded number of sessions.
 """
 CLOSED_POLL_MS = 200
 """Replaces LONG_POLL_MS while the shards are closed, for a last leave or a restore: a poll's reply reopens them."""
@@ -63,7 +63,7 @@ ANSWER_TIMEOUT_S = 3.0
 RETRY_S = 0.2
 """About how long to wait before another controller is asked."""
 CLUSTER_TIME_STEP_MS = 60_000
-"""How far map time, the controllers' clock, must have advanced before a group that holds no lock logs it."""
+"""How far cluster time must have advanced before a group that holds no lock logs it."""
 SWEEPS_PER_POLL = 64
 """How many further sweeps of old outcomes are logged after one poll, one entry at a time, while more are due."""
 SESSION_SWEEPS_PER_POLL = 8
@@ -167,7 +167,7 @@ class ControllerPolls(ABC):
         return received.shard_map, reply
 
     async def _follow_cluster_version(self, reply: ConfigReply) -> None:
-        """Raise this group's level, which says what its replicas understand, to that of the controllers.
+        """Raise this group's cluster version, which says what its replicas understand, to that of the controllers.
 
         If that has to wait, note why.
         """
@@ -230,21 +230,21 @@ class ControllerPolls(ABC):
             await self._log(StoreAddresses(list(reply.controllers), locations))
 
     async def _prepare_cluster_version(self, reply: ConfigReply) -> None:  # noqa: B027 - optional
-        """Do what must be done before the group's level is raised. Raise Unavailable while that isn't possible."""
+        """Do what must be done before the cluster version is raised. Raise Unavailable while that isn't possible."""
 
     async def _log(self, command: Command) -> None:
         await propose(self._replica, command)
 
 
 class MapFollower(ControllerPolls):
-    """Learns the shard map for a group that serves shards: logs each new configuration, and map time when it is due."""
+    """Learns the shard map for a group that serves shards: logs each new configuration, and the time when it is due."""
 
     def __init__(self, context: Context, machine: KvMachine) -> None:
         super().__init__(context, machine.shards.addresses, machine.users)
         self._machine = machine
 
     async def _poll(self, channel: Channel) -> None:
-        """Log the configurations that are new, in order, and the map time if that is due."""
+        """Log the configurations that are new, in order, and the cluster time if that is due."""
         machine = self._machine
         wait_ms = CLOSED_POLL_MS if machine.last_leave.num or machine.restores.closed_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
@@ -299,12 +299,12 @@ class MapFollower(ControllerPolls):
         log.info("%s: applied configuration %d", self._name, last)
 
     async def _prepare_cluster_version(self, reply: ConfigReply) -> None:
-        """Make the raise of this group's level wait, by Unavailable, while a shard is on its way to another group.
+        """Raise Unavailable while a shard is migrating to another group, so that the cluster version waits.
 
-        That group may be at an earlier level, and could no longer take the shard once this group has raised its own.
+        That group may be at an earlier version, and could no longer take the shard once this group has raised its own.
         Nobody would serve the shard then, because it is frozen already. Once `next_cluster_version` is set, no other
         shard is frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard
-        anyway, and only at a higher level can this group take the configuration that says so.
+        anyway, and only at a higher version can this group take the configuration that says so.
         """
         await self._log(AdvanceClusterTime(reply.cluster_time_ms))  # this waits for all earlier proposals
         for shard, state, gid, _ in self._machine.placement.held_shards():
@@ -313,9 +313,9 @@ class MapFollower(ControllerPolls):
 
 
 def seats_of(membership: Membership) -> list[tuple[int, str]]:
-    """Return (place, address) of each voter, by place; an empty list unless the log has all of them.
+    """Return (replica ID, address) of each voter, sorted; an empty list unless the log has all of them.
 
-    While one voter replaces another, both are in the same place. Then it is the new one that counts.
+    While one voter replaces another, both have the same replica ID. Then it is the new one that counts.
     """
     living = {seat.replica: seat for seat in membership.seats}
     if not all(voter in living for voter in membership.voters):

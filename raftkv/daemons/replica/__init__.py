@@ -14,10 +14,11 @@
     pulse         sends heartbeats while long work blocks the event loop
     proposals     coroutines with which a role proposes its own commands and awaits their results
     peers/        the connections to the other replicas: transport, identity checks and address discovery
-    formation     bootstrap: how a new group agrees on its initial membership
+    bootstrap     how a new group agrees on its initial membership
     floor         raises a group to the lowest cluster version at which its role runs
     members       membership changes requested by operators
-    halts         the write barrier for backups
+    write_barriers
+                  keep commands out of the log during a backup
     backups       copies the replica's state during a write barrier
     snapshots     sends and installs snapshots for replicas that are far behind
     catch_up      reads entries from disk for a follower that received a snapshot

@@ -283,7 +283,7 @@ class Applier:
     # ---- the machine's state
 
     def _raise_cluster_version(self, cluster_version: ClusterVersion) -> ClusterVersion | None:
-        """Raise the cluster version from the next entry on. Return `level`, or None if the group already has it."""
+        """Raise the cluster version from the next entry on. Return it, or None if the group already has it."""
         store = self._store
         if cluster_version.number <= store.cluster_version.number:
             return None

@@ -1,8 +1,8 @@
 """Raises a group to the *floor*, the lowest cluster version at which its role runs.
 
 Every log begins at version 0, and the data of an earlier release may be at any version. A replica below the floor takes
-part in Raft and replays its log, but serves no requests. Its leader logs one LEVEL entry. It waits for no silent
-member, because handshakes refuse every daemon that doesn't support the floor.
+part in Raft and replays its log, but serves no requests. Its leader logs one CLUSTER_VERSION entry. It waits for no
+silent member, because handshakes refuse every daemon that doesn't support the floor.
 
 The release that introduced the floor's version also serves below it, and its operator may not have run `upgrade` yet.
 While such a voter responds, the leader hands the group to it instead, so that the group keeps serving. Coordinators

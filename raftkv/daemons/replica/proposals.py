@@ -36,7 +36,7 @@ async def caught_up(replica: Replica, *, follower_ok: bool = False) -> None:
 async def raise_cluster_version(
     replica: Replica, cluster_version: ClusterVersion, *, checks_members: bool = True
 ) -> None:
-    """Raise the cluster version to `level`, and wait until that is applied. A refusal is raised."""
+    """Raise the cluster version, and wait until that is applied. A refusal is raised."""
     applied: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
     replica.propose_cluster_version(cluster_version, settle, applied, checks_members=checks_members)
     await applied

@@ -311,7 +311,7 @@ class Replica:
         self._wake()
 
     def check_cluster_version(self, cluster_version: ClusterVersion) -> None:
-        """Raise Unavailable if a replica doesn't support cluster version `level`, or is unreachable."""
+        """Raise Unavailable if a replica doesn't support this cluster version, or is unreachable."""
         if cluster_version.number > self.store.release.highest:
             raise Unavailable(too_old(self.name, self.store.release.name, cluster_version))
         problem = self.peers.lagging(cluster_version)
@@ -321,10 +321,10 @@ class Replica:
     def propose_cluster_version(
         self, cluster_version: ClusterVersion, deliver: Deliver, token: Any, *, checks_members: bool = True
     ) -> None:
-        """Propose raising the cluster version to `level`. `deliver` is called as by `submit`.
+        """Propose raising the cluster version. `deliver` is called as by `submit`.
 
         Raise Unavailable as `check_cluster_version` does, or NotLeader. Without `checks_members`, the caller must know
-        that no member can return with a release that lacks `level`.
+        that no member can return with a release that lacks this version.
         """
         if checks_members:
             self.check_cluster_version(cluster_version)

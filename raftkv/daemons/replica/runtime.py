@@ -38,7 +38,7 @@ class Listener(Protocol):
         """React to applied entries, or to an installed snapshot."""
 
     def cluster_version_appended(self) -> None:
-        """React to a LEVEL entry that is about to be written to the log."""
+        """React to a CLUSTER_VERSION entry that is about to be written to the log."""
 
     def has_watchers(self) -> bool:
         """Whether requests other than reads may be waiting for entries to be applied."""

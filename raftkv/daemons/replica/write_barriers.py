@@ -1,4 +1,4 @@
-"""The write barrier for backups (`halt` in the code): keeps commands out of the log until it is released.
+"""The write barrier for backups: keeps commands out of the log until it is released.
 
 The leader holds back client commands from the moment it logs the barrier. A new leader holds them back until it has
 applied its whole log, because only then does it know whether a barrier is active. (A command that reached the log

@@ -69,7 +69,7 @@ class Purges:
         self._timer = self._loop.call_at(max(now + min(left_s, TICK_S), self._next_s), self._look)
 
     def _time_ms(self) -> int:
-        """Return the time with which an entry would be stamped now, in ms. Keys expire by these stamps."""
+        """Return the timestamp that an entry would get now, in ms. Keys expire by these timestamps."""
         return self._replica.raft.timestamp_now(self._replica.now_ms())
 
     def _look(self) -> None:

@@ -1,4 +1,4 @@
-"""Pub/Sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their variants. `bus.py` sends the messages between daemons."""
+"""Pub/Sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their variants. `pubsub/bus.py` sends messages between daemons."""
 
 from __future__ import annotations
 

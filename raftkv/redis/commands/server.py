@@ -121,7 +121,7 @@ def role(gateway: Gateway, session: Session, args: Request) -> list[object]:
     leader = gateway.nodes.leader(gateway.options.gid)
     if leader is None:
         return [b"slave", b"", 0, b"connect", -1]
-    host, port = leader.place
+    host, port = leader.endpoint
     return [b"slave", host.encode(), port, b"connected", offset]
 
 

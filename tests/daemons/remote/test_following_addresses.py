@@ -14,7 +14,7 @@ import pytest
 from raftkv.client.ranges import pins
 from raftkv.client.rpc import routing
 from raftkv.client.watch.events import Changes
-from raftkv.daemons.bootstrap import may_found
+from raftkv.daemons.bootstrap import may_bootstrap
 from raftkv.machines.controller.machine import ShardMapMachine
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.cluster_versions import PRESENT
@@ -219,7 +219,7 @@ def test_a_leader_is_elected_though_one_replica_is_dead_and_another_has_moved() 
 
 
 @pytest.mark.long
-def test_a_store_that_was_admitted_and_never_began_may_found_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_was_admitted_and_never_began_may_bootstrap_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """The group was lost before it had begun, and was given up."""
 
     def admitted_once(disk: Disk, expected: Identity) -> Identity:
@@ -341,7 +341,7 @@ def test_a_daemon_that_others_would_look_for_elsewhere_is_not_admitted() -> None
 @pytest.mark.long
 def test_daemons_without_their_directories_say_one_thing_once_a_member_is_back() -> None:
     with Rig(3, 7, controllers=3) as rig:
-        rig.sleep(2.0)  # until the controllers have noted the founders
+        rig.sleep(2.0)  # until the controllers have noted the initial members
         disks = []
         for process in rig.servers:
             process.lose_power()
@@ -384,7 +384,7 @@ def run(rig: Rig, process: DaemonProcess, work: Coroutine[Any, Any, bool]) -> bo
     return found[0]
 
 
-def test_only_its_founders_may_found_a_group() -> None:
+def test_only_its_initial_members_may_bootstrap_a_group() -> None:
     with Rig(3, 3) as rig:
         process = rig.servers[0]
         assert process.daemon is not None
@@ -392,9 +392,9 @@ def test_only_its_founders_may_found_a_group() -> None:
         others = dataclasses.replace(options, gid=5)
         stores = [(1, b"B" * 16), (0, b"A" * 16)]
         for asked, may in ((stores, True), (stores, True), ([(0, b"C" * 16)], False)):
-            assert run(rig, process, may_found(others, store, asked, rig.rng)) == may
+            assert run(rig, process, may_bootstrap(others, store, asked, rig.rng)) == may
         rig.sleep(2.0)
-        assert not run(rig, process, may_found(options, store, stores, rig.rng)), "that group serves shards"
+        assert not run(rig, process, may_bootstrap(options, store, stores, rig.rng)), "that group serves shards"
 
 
 @pytest.mark.long

@@ -66,7 +66,7 @@ def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch
 
 
 async def serve(on_hello) -> tuple[Server, str]:
-    """Return a replica of group 1 that answers each request with the level of its connection's hello."""
+    """Return a replica of group 1 that answers each request with the cluster version of its connection's hello."""
     cluster_versions = {}
 
     def on_frame(connection: Connection, frame: list) -> None:

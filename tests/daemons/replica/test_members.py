@@ -59,7 +59,7 @@ def members(cluster: Cluster) -> Members:
 
 
 def test_a_member_that_got_its_vote_meanwhile_is_replaced_as_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the leader looks who waits for the place, the replacement that was under way there comes to its end."""
+    """While the leader looks for a daemon that waits with the replica ID, the replacement in progress ends."""
     cluster = led_by(LEADER, 3)
     first = admit(cluster, 3)
 

@@ -21,7 +21,7 @@ from tests.virtual import run_virtual
 
 ADDRESSES = {0: "h:1", 1: "h:2", 2: "h:3"}
 STORES = ((0, b"0" * 16), (1, b"1" * 16), (2, b"2" * 16))
-FOUNDED = Membership((0, 1, 2), (), STORES)
+INITIAL = Membership((0, 1, 2), (), STORES)
 STORE = b"s" * 16
 
 
@@ -103,7 +103,7 @@ def test_a_replica_that_is_foreign_to_all_others_ends() -> None:
 
 
 def test_only_a_committed_removal_sends_a_replica_away() -> None:
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     connection = group.hears(2, STORES[2][1], 2)
     removed = Membership((0, 1), (), STORES[:2])
     group.logs(removed, committed=False)
@@ -116,7 +116,7 @@ def test_only_a_committed_removal_sends_a_replica_away() -> None:
 
 
 def test_a_replica_that_is_behind_hears_who_was_admitted_later() -> None:
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     assert group.hears(2, STORE, FIRST_GIVEN).admitted_as == [FIRST_GIVEN]
     assert group.peers.directory.address_of(FIRST_GIVEN) == "new:2"
 
@@ -134,7 +134,7 @@ def test_a_number_goes_to_another_store_if_the_first_admission_is_cut_off_the_lo
     def admitted(store: bytes) -> Membership:
         return Membership((0, 1, 2), (FIRST_GIVEN,), (*STORES, (FIRST_GIVEN, store)), given=FIRST_GIVEN)
 
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     group.logs(admitted(STORE), committed=False)
     first = group.hears(2, STORE, NOBODY, "first:2")
     assert first.admitted_as == [FIRST_GIVEN]
@@ -146,7 +146,7 @@ def test_a_number_goes_to_another_store_if_the_first_admission_is_cut_off_the_lo
 
 def test_a_member_is_heard_though_an_entry_that_is_not_committed_gives_its_number_to_another() -> None:
     """That entry is of a leader that was deposed, and will be cut off here, too."""
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     never = Membership((0, 1, 2), (FIRST_GIVEN,), (*STORES, (FIRST_GIVEN, b"t" * 16)), given=FIRST_GIVEN)
     group.logs(never, committed=False)
     group.hears(2, b"t" * 16, NOBODY, "never:2")
@@ -158,8 +158,8 @@ def test_a_member_is_heard_though_an_entry_that_is_not_committed_gives_its_numbe
 
 
 def test_early_members_that_nobody_knows_an_address_of_are_no_trouble() -> None:
-    """A new replica may get the log from its beginning, which names members of level 0 that have left long ago."""
-    group = Group(FOUNDED)
+    """A new replica may get the log from its beginning, which names members at version 0 that have left long ago."""
+    group = Group(INITIAL)
     group.logs(Membership((0, 1, 7), (), (*STORES[:2], (7, STORE))), committed=True)
     assert group.peers.directory.address_of(7) is None
     group.hears(7, STORE, 7, "elsewhere:7")
@@ -167,7 +167,7 @@ def test_early_members_that_nobody_knows_an_address_of_are_no_trouble() -> None:
 
 
 def test_what_the_log_says_of_an_address_is_newer_than_what_a_silent_member_once_said() -> None:
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     connection = group.hears(2, STORES[2][1], 2, "old:2")
     seats = (Seat(0, 0, "h:1"), Seat(1, 1, "h:2"), Seat(2, 2, "new:2"))
     group.logs(Membership((0, 1, 2), (), STORES, seats), committed=True)
@@ -177,7 +177,9 @@ def test_what_the_log_says_of_an_address_is_newer_than_what_a_silent_member_once
     assert group.peers.discovery.seats()[2].address == "newest:2"
 
 
-def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_of_two_empty_daemons_for_one_replica_id_the_second_is_told_of_the_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     first = Hello(role="controller", replica=2, store_id=STORE, address="first:2", boot=b"1", purpose="peer")
     second = Hello(role="controller", replica=2, store_id=b"t" * 16, address="second:2", boot=b"2", purpose="peer")
 
@@ -199,7 +201,7 @@ def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monk
     [(2, STORES[2][1][:8], [b"frame"]), (1, STORES[2][1][:8], []), (2, b"an older", [])],
 )
 def test_only_its_leader_is_answered_on_the_leaders_link(leader: int, boot: bytes, sent_back: list[bytes]) -> None:
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     connection = group.hears(2, STORES[2][1], 2)
     group.raft.leader, group.peers.transport.up[2] = leader, boot
     group.peers.transport.send(2, b"frame")
@@ -208,7 +210,7 @@ def test_only_its_leader_is_answered_on_the_leaders_link(leader: int, boot: byte
 
 
 def test_only_an_admitted_process_is_heard_on_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    group = Group(FOUNDED)
+    group = Group(INITIAL)
     peers, boot = group.peers, STORES[2][1][:8]
     heard: list[str] = []
     monkeypatch.setattr(peers.transport, "on_frame", lambda peer, frame: heard.extend(frame))

@@ -1,4 +1,4 @@
-"""A halted group holds commands back, goes on by itself, and is never halted or released by a late message."""
+"""A write barrier holds commands back, expires automatically, and is never set or released by a late message."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ from tests.virtual import run_virtual
         (WriteBarrier(1), WriteBarrier(2), WriteBarrier(2)),
     ],
 )
-def test_a_number_write_barriers_once(state: WriteBarrier, wanted: WriteBarrier, after: WriteBarrier) -> None:
+def test_each_number_sets_the_write_barrier_once(
+    state: WriteBarrier, wanted: WriteBarrier, after: WriteBarrier
+) -> None:
     assert state.then(wanted) == after
 
 
@@ -31,14 +33,14 @@ def test_commands_wait_until_the_write_barrier_lapses(monkeypatch: pytest.Monkey
     async def story() -> None:
         rig = await (await Rig().start()).lead()
         rig.replica.writes._proposed_ms -= 60_000
-        rig.replica.write_barriers.propose(WriteBarrier(5, True), rig.answer, "halt")
+        rig.replica.write_barriers.propose(WriteBarrier(5, True), rig.answer, "set")
         rig.put(1)
         assert rig.replica.writes.stuck_ms < 60_000, "the gateway would refuse the first write of a quiet group"
         await rig.until(lambda: len(rig.answers) == 2)
         assert rig.store.write_barrier == WriteBarrier(5)
-        rig.replica.write_barriers.propose(WriteBarrier(5), rig.answer, "go on")
+        rig.replica.write_barriers.propose(WriteBarrier(5), rig.answer, "release")
         await rig.until(lambda: len(rig.answers) == 3)
-        assert rig.answers == [("halt", [0, True]), (1, [0, 1]), ("go on", [0, False])]
+        assert rig.answers == [("set", [0, True]), (1, [0, 1]), ("release", [0, False])]
 
     run_virtual(story())
 
@@ -49,8 +51,8 @@ def test_a_replica_that_copies_logs_on_and_applies_nothing(monkeypatch: pytest.M
     async def story() -> None:
         rig = await (await Rig().start()).lead()
         replica = rig.replica
-        replica.write_barriers.propose(WriteBarrier(5, True), rig.answer, "halt")
-        replica.write_barriers.propose(WriteBarrier(5), rig.answer, "go on")
+        replica.write_barriers.propose(WriteBarrier(5, True), rig.answer, "set")
+        replica.write_barriers.propose(WriteBarrier(5), rig.answer, "release")
         async with replica.write_barriers.stay_at(5, 10):
             await rig.until(lambda: replica.raft.commit_index == replica.raft.last_index)
             assert (await rig.store.copy_engine()).write_barrier == WriteBarrier(5, True)

@@ -9,8 +9,7 @@ import pytest
 
 from raftkv.client.watch.cursors import decode_token
 from raftkv.client.watch.stream import GONE_REASON
-from raftkv.daemons.shardkv.watches import polls
-from raftkv.daemons.shardkv.watches import requests as watches
+from raftkv.daemons.shardkv.watches import polls, requests
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
@@ -177,7 +176,7 @@ def test_nothing_is_published_while_the_engine_is_stalled() -> None:
 
 @pytest.mark.long
 def test_the_number_of_watchers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "WATCH_POLLS_MAX", 2)
+    monkeypatch.setattr(requests, "WATCH_POLLS_MAX", 2)
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()
         rig.sleep(2.0)  # until the last poll of the closed watch has ended
@@ -190,7 +189,7 @@ def test_the_number_of_watchers_is_limited(monkeypatch: pytest.MonkeyPatch) -> N
         with pytest.raises(Busy, match="the limit of 2 watchers"):
             rig.finish(resumed.task, 3.0)
         rig.admin.process.kill()
-        rig.sleep(2 * watches.TICK_S)
+        rig.sleep(2 * requests.TICK_S)
         assert len(watches_of(leader)) == 0, "the polls of a closed connection are dropped"
 
 
@@ -238,7 +237,7 @@ def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick(
         rig.admin.do(Raw(rig.admin, leader).request(Verb.TXN, [1, prepare]))
         channel = watcher.kv._cluster.pool.ready(watcher.clerk.address_of(leader))
         before = channel.replies_received
-        rig.sleep(8 * watches.TICK_S)
+        rig.sleep(8 * requests.TICK_S)
         assert 4 <= channel.replies_received - before <= 9
 
 

@@ -35,7 +35,7 @@ class _Record(NamedTuple):
 
 
 class EventLog:
-    """The events of one daemon. `group` and `place(replica_id)` are the names to use in sentences."""
+    """The events of one daemon. `group` and `replica_name(replica_id)` are the names to use in sentences."""
 
     def __init__(self, options: DaemonOptions, clock: Callable[[], float]) -> None:
         self.group = options.group.title

@@ -1,5 +1,6 @@
 """The connections between a replica and the other replicas of its group. A module imports only modules listed above it.
 
+    claims        detects two processes that claim to be the same replica
     transport     sends and receives Raft messages on established connections
     directory     each member's address and replica ID, from the log and from handshakes
     hello         builds this replica's handshake message (the hello)
@@ -16,6 +17,6 @@ or a hello to `discovery`, and only after `identity` has accepted the hello. So 
 replica reaches the Raft core.
 
 A replica has two identifiers. Its *replica ID* is the daemon's `--id`, which operators use and a replacement inherits
-(`place` in the membership and in JSON). Its *member ID* (`number`) identifies it to Raft and belongs to one data
+(`place` in JSON). Its *member ID* (`number`) identifies it to Raft and belongs to one data
 directory. `peer` is always a member ID.
 """

@@ -1,6 +1,7 @@
 """How a replica with an empty data directory gets its first membership: it bootstraps a new group, or is admitted.
 
-`formation` has the rules. This module decides when they apply, and keeps what the daemon reports while it waits.
+`replica/bootstrap.py` has the rules. This module decides when they apply, and keeps what the daemon reports while it
+waits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether all members of the group support a cluster version (`level` in hellos, output and JSON).
+"""Whether all members of the group support a cluster version (`level` in output and JSON).
 
 A leader asks this before it raises the version. This module only reads what the other components have recorded.
 """

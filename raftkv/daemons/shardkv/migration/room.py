@@ -29,7 +29,7 @@ REPORT_S = 15.0
 COPIES = 2
 """Copied bytes are on disk twice for a while: in the log and in the engine."""
 NODE_MARGIN_BYTES = 64 << 20
-"""What copies leave above the reserve under nodes, where pops would otherwise stop (`disk_reserve.py`)."""
+"""What copies leave above the reserve under nodes, where pops would otherwise stop (`shardkv/disk_reserve.py`)."""
 
 
 def disk_room(options: DaemonOptions, store: Store) -> DiskRoom:

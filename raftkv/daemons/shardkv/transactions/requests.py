@@ -100,7 +100,7 @@ class Transactions:
         self._advisory = advisory
         self._throttle = throttle
         self._cluster_time_sent_ms = 0
-        """The last map time that this leader has proposed to the log; see `_log_cluster_time`."""
+        """The last cluster time that this leader has proposed to the log; see `_log_cluster_time`."""
 
     def applied(self) -> None:
         self._waits.applied()
@@ -240,7 +240,7 @@ class Transactions:
             self._advisory.release(cast(TxnStep, command).txid)
 
     def _log_cluster_time(self) -> None:
-        """Propose the latest map time before a command whose locks are to last for some time from now.
+        """Propose the latest cluster time before a command whose locks are to last for some time from now.
 
         Do nothing if the log has it or this leader has proposed it.
         """

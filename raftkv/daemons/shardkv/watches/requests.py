@@ -2,8 +2,8 @@
 
     START   `starts.py`
     POLL    `polls.py`
-    TURN    `lock_queues.py`
-    CHANGE  `key_waits.py`
+    TURN    `shardkv/named_locks/queues.py`
+    CHANGE  `shardkv/key_waits.py`
 
 One timer checks the deadlines of all waiting requests, and starts the read barriers of `progress.py`.
 """

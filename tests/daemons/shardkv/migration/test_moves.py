@@ -19,7 +19,7 @@ def test_a_group_at_a_lower_cluster_version_gets_no_shard(cluster_version: int) 
     with Rig(3, 1) as rig:
         leader = rig.leader().daemon
         assert leader is not None
-        rig.wait_until(lambda: leader.store.cluster_version.number == PRESENT.highest, "the group's level")
+        rig.wait_until(lambda: leader.store.cluster_version.number == PRESENT.highest, "the group's cluster version")
         addresses = list(rig.group.addresses.values())
 
         async def ask(request: ShardRequest) -> str:

@@ -6,7 +6,7 @@ from raftkv.cli.kv.locks_listing import LockList, json_object, lines, survey
 from raftkv.cli.output.forms import Forms, width_of
 from raftkv.client.recipes import holders
 from raftkv.daemons.shardkv.named_locks import holders as lock_holders
-from raftkv.daemons.shardkv.named_locks import listing as lock_listing
+from raftkv.daemons.shardkv.named_locks import listing
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.locks import HeldLock, Process
@@ -122,7 +122,7 @@ def test_the_least_recent_description_is_evicted(monkeypatch):
 
 
 def test_only_unclaimed_locks_need_the_search(rig, monkeypatch):
-    monkeypatch.setattr(lock_listing, "SLICE_ROWS", 2)
+    monkeypatch.setattr(listing, "SLICE_ROWS", 2)
     rig.holder()
     for number in range(5):
         put(rig, b"{~}%d" % number, "data")
@@ -135,7 +135,7 @@ def test_only_unclaimed_locks_need_the_search(rig, monkeypatch):
 
 
 def test_many_unclaimed_locks_are_taken_for_ordinary_keys(rig, monkeypatch):
-    monkeypatch.setattr(lock_listing, "UNCLAIMED_MAX", 3)
+    monkeypatch.setattr(listing, "UNCLAIMED_MAX", 3)
     rig.holder()
     for number in range(5):
         put(rig, b"{md5}%d" % number, HOLDER_ID)
@@ -144,7 +144,7 @@ def test_many_unclaimed_locks_are_taken_for_ordinary_keys(rig, monkeypatch):
 
 
 def test_a_full_reply_is_partial(rig, monkeypatch):
-    monkeypatch.setattr(lock_listing, "LISTED_MAX", 1)
+    monkeypatch.setattr(listing, "LISTED_MAX", 1)
     put(rig, b"{a}1", HOLDER_ID)
     put(rig, b"{a}2", HOLDER_ID)
     result = listed(rig)
