@@ -136,7 +136,7 @@ class Rig(BaseRig[DaemonProcess]):
                 (64, 64),
                 coordinators=coordinators,
                 coordinator_groups=coordinator_groups,
-                cluster_version=cluster_version,
+                level=cluster_version,
             ),
             workload=WorkPlan(clients=0),
             network=NetworkPlan((0.5, 0.5), (0.1, 0.1), (0, 0), 0.0),
