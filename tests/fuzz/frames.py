@@ -48,8 +48,8 @@ from tests.protocol.request_samples import SAMPLES, decoded
 from tests.wire import ReadOp
 
 INSTRUMENTED = (
-    *("protocol.", "daemons.access", "daemons.service", "daemons.dispatch", "daemons.client_connection"),
-    *("raft.entry", "raft.membership"),
+    *("protocol.", "raft.entry", "raft.membership"),
+    *(f"daemons.server.{name}" for name in ("access", "service", "dispatch", "client_connection")),
     *(f"machines.{name}" for name in ("machine", "codec", "commands", "rules", "user", "collections.oper")),
 )
 CODEC = lambda data: FrameParser().feed(data), lambda frames: b"".join(map(encode_frame, frames))

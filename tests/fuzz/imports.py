@@ -23,7 +23,7 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-INSTRUMENTED = ("cli.files", "cli.lines", "cli.words")
+INSTRUMENTED = ("cli.files", "cli.interpreter.lines", "cli.interpreter.words")
 CODEC = (
     lambda data: [data[:3], *map(json.loads, data[3:].splitlines())],
     lambda items: b"".join([*list(items)[:1], *(json.dumps(item).encode() + b"\n" for item in items[1:])]),

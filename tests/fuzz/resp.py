@@ -2,7 +2,7 @@
 
 from raftkv.redis.wire.parser import ARGUMENT_COST_BYTES, Parser, ProtocolError
 
-INSTRUMENTED = ("daemons.redis.wire.parser",)
+INSTRUMENTED = ("redis.wire.parser",)
 
 
 def encode(*requests):

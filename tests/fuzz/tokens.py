@@ -12,7 +12,7 @@ from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import SHARDS_MAX
 from tests.fuzz.mutations import MSGPACK
 
-INSTRUMENTED = ("client.watch.cursors", "cli.commands.data.watch_state")
+INSTRUMENTED = ("client.watch.cursors", "cli.kv.watch_state")
 CODEC = MSGPACK
 STATE_FILE = StateFile("never-opened")
 
