@@ -135,7 +135,7 @@ class Nodes:
         if not shards:
             return None
         shard = slot * shards // SLOTS
-        leader = self.leader(self._options.gid if machine.serves(shard) else machine.endpointment.holder(shard))
+        leader = self.leader(self._options.gid if machine.serves(shard) else machine.placement.holder(shard))
         if leader is None or leader.address == self._options.address:
             return None
         host, port = leader.endpoint
