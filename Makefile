@@ -104,7 +104,7 @@ soak: $(VENV)/.installed-dev
 
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
-	$(BIN)/mypy raftkv scripts/*_page.py
+	$(BIN)/mypy raftkv scripts/*_page.py scripts/metrics_table.py
 	$(BIN)/python -m tests.ablation_types
 
 # mypyc checks types for the interpreter and platform that it runs on, and compiles nothing if there is an error.

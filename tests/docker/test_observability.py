@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.monitoring.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS, as_markdown
+from raftkv.daemons.monitoring.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
+from scripts.metrics_table import as_markdown
 from tests.docker.stack import COMPOSE, ENVIRONMENT, ROOT
 
 FILES = ROOT / "compose"
@@ -94,7 +95,7 @@ def test_the_dashboard_is_one_that_grafana_can_load() -> None:
 
 
 def test_the_page_about_metrics_has_the_table() -> None:
-    """If this fails, put what `metrics_table.as_markdown()` gives into docs/reference/metrics.md."""
+    """If this fails, put what `python scripts/metrics_table.py` prints into docs/reference/metrics.md."""
     page = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     assert as_markdown() in page
     rows = re.findall(r"^\| `([a-z]\w+)` \|", page, re.MULTILINE)

@@ -226,13 +226,3 @@ PROCESS_METRICS = (
     Metric("process_virtual_memory_bytes", GAUGE, "Virtual memory size."),
 )
 """The metrics that prometheus_client adds automatically, on systems with a /proc."""
-
-
-def as_markdown() -> str:
-    """The table of docs/reference/metrics.md."""
-    lines = ["| metric | type | labels | daemons | description |", "|---|---|---|---|---|"]
-    for metric in (*METRICS, *PROCESS_METRICS):
-        roles = "all" if metric.roles == ALL else ", ".join(metric.roles)
-        labels = ", ".join(f"`{label}`" for label in metric.labels)
-        lines.append(f"| `{metric.name}` | {metric.kind} | {labels} | {roles} | {metric.help} |")
-    return "\n".join(lines) + "\n"
