@@ -66,13 +66,13 @@ async def back_up_beside_transfers(cluster: Cluster, owners: tuple[int, ...], fo
         await gather_ordered((kv.put(key, b"%d" % BALANCE) for key in ACCOUNTS), CLIENTS)
         async with recording([kv] * CLIENTS, lambda client: client.run_transaction(transfer)) as transfers:
             made = [await asyncio.to_thread(ctl, cluster, "backup", folder) for _ in range(backups)]
-    print(f"{len(transfers)} transfers; {write_barriers(made)}", flush=True)
+    print(f"{len(transfers)} transfers; {barrier_summary(made)}", flush=True)
     return made
 
 
-def write_barriers(made: list[Any]) -> str:
-    write_barrier_ms = [each["halted_ms"] for each in made]
-    return f"halted for a median of {statistics.median(write_barrier_ms):.0f} ms, at most {max(write_barrier_ms):.0f}"
+def barrier_summary(made: list[Any]) -> str:
+    barriers_ms = [each["halted_ms"] for each in made]
+    return f"halted for a median of {statistics.median(barriers_ms):.0f} ms, at most {max(barriers_ms):.0f}"
 
 
 def sums(folder: Path, backups: int) -> None:
@@ -132,7 +132,7 @@ def size(folder: Path, keys: int, backups: int) -> None:
         for run in range(2, 2 + backups):
             asyncio.run(change(cluster, keys))
             made.append(back_up_beside_puts(cluster, folder / "backups", run))
-    print(write_barriers(made), flush=True)
+    print(barrier_summary(made), flush=True)
 
 
 def main() -> None:

@@ -122,8 +122,8 @@ class Faults:
         if which == LEADER:
             named = list(filter(is_stopped, group)) if is_stopped else []
         if len(named) > 1:
-            places = " ".join(str(replica_name_of(process)) for process in named)
-            raise UsageError(f"{command}: {name} is ambiguous, because several replicas are stopped: name {places}")
+            replicas = " ".join(str(replica_name_of(process)) for process in named)
+            raise UsageError(f"{command}: {name} is ambiguous, because several replicas are stopped: name {replicas}")
         return named[0] if named else interrupts.run(self._leader(name, group))
 
     async def _leader(self, name: str, group: Sequence[LocalProcess]) -> LocalProcess:

@@ -1,7 +1,6 @@
 """`raftkv top`: a live monitor of the cluster.
 
-    screen    the command and its redraw loop
-    entry     the same command in `raftkv-ctl`
+    screen    the command and its redraw loop, which `cli/ctl/top.py` uses too
     poll      polls all daemons, and computes rates from two polls
     view      screen layout
     fullscreen

@@ -262,17 +262,19 @@ def test_it_goes_on_without_controllers_and_without_anybody() -> None:
 
 def test_controllers_that_move_one_by_one_are_followed() -> None:
     client = cluster()
-    places = {"0": "controller0-0:1", "1": "controller0-1:1"}
-    for number, address in enumerate(places.values()):
-        client.statuses[address] = status("controller", 0, number, "follower" if number else "leader", members=places)
-    watch = Watch(client, list(places.values()), 10)
+    addresses = {"0": "controller0-0:1", "1": "controller0-1:1"}
+    for number, address in enumerate(addresses.values()):
+        client.statuses[address] = status(
+            "controller", 0, number, "follower" if number else "leader", members=addresses
+        )
+    watch = Watch(client, list(addresses.values()), 10)
     assert poll(watch).health.problems == []
-    for number, old in enumerate(places.copy().values()):
-        places[str(number)] = address = f"elsewhere-{number}:1"
+    for number, old in enumerate(addresses.copy().values()):
+        addresses[str(number)] = address = f"elsewhere-{number}:1"
         client.statuses[address] = {**client.statuses.pop(old), "address": address}
         found = poll(watch).health
         assert found.problems == []
-        assert {each.address for each in found.replicas if each.role == "controller"} == set(places.values())
+        assert {each.address for each in found.replicas if each.role == "controller"} == set(addresses.values())
 
 
 def test_a_silent_daemon_delays_it_for_a_second_at_most() -> None:
