@@ -171,7 +171,8 @@ def test_it_ignores_the_callers_settings_and_leaves_its_process_alone(monkeypatc
         with cluster():
             assert state() == before
         assert os.listdir("/proc/self/fd") == descriptors
-        assert not {"asyncio", "logging", "pytest", "raftkv.client", "raftkv.daemons"} & sys.modules.keys()
+        layers = {"raftkv.client", "raftkv.daemons", "raftkv.node", "raftkv.redis"}
+        assert not {"asyncio", "logging", "pytest", *layers} & sys.modules.keys()
     """)
 
 

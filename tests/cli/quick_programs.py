@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.waiting import HANG_S
 
 PATIENT = f"""
-from raftkv.client import direct
+from raftkv.client.rpc import direct
 direct.DIAL_TIMEOUT_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = {HANG_S}
 """
 ENTRY_POINT = "from raftkv.cli.main import raftkv_kv\nraftkv_kv()\n"

@@ -454,7 +454,7 @@ def test_a_get_with_tls_accepts_a_follower_to_save_a_handshake(authority: Author
             return True
         return False
 
-    no_hedging = f"from raftkv.client import hedging\nhedging.TLS_HEDGE_AFTER_S = {HANG_S}\n"
+    no_hedging = f"from raftkv.client.rpc import hedging\nhedging.TLS_HEDGE_AFTER_S = {HANG_S}\n"
     files = authority.issue("node")
     with served_with(server_context(*files)) as served:
         served.cluster.data[b"k"] = (b"v", 1)

@@ -59,7 +59,7 @@ def test_only_a_shards_data_is_deleted_by_range() -> None:
     """Salvage keeps the other rows of a table whose range deletes are lost. Check each new caller for that."""
     callers = [
         path.name
-        for folder in ("machines", "daemons")
+        for folder in ("machines", "daemons", "redis", "node")
         for path in (SOURCE / folder).rglob("*.py")
         for _ in range(path.read_text().count(".delete_range("))
     ]

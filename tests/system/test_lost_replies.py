@@ -24,7 +24,7 @@ from tests.waiting import HANG_S, wait_until
 CLIENT = """
 import json, sys
 from msgpack import unpackb
-from raftkv.client import direct
+from raftkv.client.rpc import direct
 
 kind, command, key, is_ablated, timeout_s = json.loads(sys.argv[1])
 direct.DIAL_TIMEOUT_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = timeout_s  # a slow machine changes nothing

@@ -137,6 +137,8 @@ HEAVY = (
     "yaml",
     "dotenv",
     "raftkv.daemons",
+    "raftkv.node",
+    "raftkv.redis",
     "raftkv.storage",
 )
 

@@ -181,7 +181,7 @@ def test_the_shell_tracks_the_transaction_and_confirms_before_exiting(store: Sto
 def test_plain_commands_do_not_load_transactions() -> None:
     code = (
         "import sys\nimport raftkv.cli.interpreter.programs, raftkv.cli.kv.kv, raftkv.client.kv\n"
-        "print([name for name in sys.modules if 'transactions' in name or 'commit' in name or 'attempts' in name])"
+        "print([name for name in sys.modules if 'transaction' in name or 'commit' in name or 'attempts' in name])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=HANG_S, check=True)
     assert done.stdout.decode().strip() == "[]"
