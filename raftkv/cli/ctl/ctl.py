@@ -12,7 +12,7 @@ from raftkv.cli.ctl.arguments import parse_gids, parse_groups, parse_number
 from raftkv.cli.ctl.retain import known_rules
 from raftkv.cli.ctl.shards.table import BY, DURATION
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, Option
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, Option
 from raftkv.cli.interpreter.confirmation import can_ask
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.forms import CONFIGURATION, MOVES, REASSIGNMENT, TRANSACTIONS, ranges
@@ -303,7 +303,7 @@ async def report(session: Session, call: Call) -> Result:
     return await write_report(session, call)
 
 
-_NO_WAIT = Option(
+_NO_WAIT = Flag(
     ("--no-wait",),
     "return once the new configuration is committed, without waiting for shards to migrate",
     variable=False,
@@ -322,14 +322,14 @@ async def _show_abandoned_keys(session: Session, call: Call) -> Result:
     return Nothing()
 
 
-_FORCE = Option(
+_FORCE = Flag(
     ("--force",),
     "remove the last group after it was lost, abandoning all data; prompts on a terminal, otherwise requires --yes",
     variable=False,
     danger="if no other group remains, all data is lost",
     preview=_show_abandoned_keys,
 )
-_YES = Option(("--yes",), "skip the confirmation prompt of --force and --lost", variable=False)
+_YES = Flag(("--yes",), "skip the confirmation prompt of --force and --lost", variable=False)
 
 
 async def _show_loss(session: Session, call: Call) -> Result:
@@ -351,7 +351,7 @@ _SALVAGED = Option(
     "DIR",
     variable=False,
 )
-_LOST = Option(
+_LOST = Flag(
     ("--lost",),
     "declare groups lost when all their disks are gone and other groups remain; reports the data loss, then prompts "
     "like --force",
@@ -359,7 +359,7 @@ _LOST = Option(
     danger="data held only by these groups is permanently lost",
     preview=_show_loss,
 )
-_START_ONLY = Option(("--no-wait",), "return once the membership change has started", variable=False)
+_START_ONLY = Flag(("--no-wait",), "return once the membership change has started", variable=False)
 _REPLICA = Argument("GROUP/ID", completes="places")
 _MEMBERS = (
     "GROUP is a group ID, controller or coordinator; ID is the replica ID. The membership change is refused if it\n"
@@ -505,7 +505,7 @@ COMMANDS = (
         "Status",
         "print replica, shard and migration health",
         status,
-        options=(Option(("--strict",), "exit with 5 on warnings, too", variable=False),),
+        options=(Flag(("--strict",), "exit with 5 on warnings, too", variable=False),),
         details=(
             "Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.\n"
             "Warns if losing one replica, host or zone would cost a group its quorum, if no group has joined, and if\n"
@@ -522,13 +522,13 @@ COMMANDS = (
         upgrade_cluster,
         (),
         (
-            Option(
+            Flag(
                 ("--dry-run",),
                 "only show each daemon's release and what the upgrade would change",
                 variable=False,
                 forms=RELEASES,
             ),
-            Option(
+            Flag(
                 ("--no-wait",),
                 "return once the controllers have the new cluster version, without waiting for the groups",
                 variable=False,

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import ExitCode, one_line
-from raftkv.cli.interpreter.command_table import Call, Command, Option
+from raftkv.cli.interpreter.command_table import Call, Command, Flag
 from raftkv.cli.output.forms import Forms, json_bytes
 from raftkv.cli.output.reports import clipped, key_cell
 from raftkv.cli.output.results import Emit, Feed, Lines, Outcome, Result
@@ -98,7 +98,7 @@ EVENTS = Command(
     "list recent elections, migrations and repairs",
     _events,
     (),
-    (Option(("-f", "--follow"), "keep printing new events until Ctrl-C", variable=False),),
+    (Flag(("-f", "--follow"), "keep printing new events until Ctrl-C", variable=False),),
     "Prints one event per line, oldest first: in local time on a terminal, and in UTC elsewhere. Each daemon keeps\n"
     "its latest events in memory, and writes them to its log. Keys that you may not read are hidden.\n"
     "Exit code 5 if the answer is partial, because a daemon did not respond.",

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, Option
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag
 from raftkv.cli.interpreter.confirmation import can_ask
 from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.pasting import command_line
@@ -166,8 +166,8 @@ RETAIN = Command(
         Argument("TIME", required=False),
     ),
     (
-        Option(("--all",), "instead of a PREFIX: the rule for all keys", variable=False, forms=OK),
-        Option(
+        Flag(("--all",), "instead of a PREFIX: the rule for all keys", variable=False, forms=OK),
+        Flag(
             ("--off",),
             "delete the rule for PREFIX, and its old values; prompts on a terminal, otherwise requires --yes",
             variable=False,
@@ -175,7 +175,7 @@ RETAIN = Command(
             preview=_preview_removal,
             forms=OK,
         ),
-        Option(("--yes",), "confirm --off or a shorter TIME", variable=False),
+        Flag(("--yes",), "confirm --off or a shorter TIME", variable=False),
     ),
     "From now on, each change of a key with the PREFIX records what it replaced, for TIME. `raftkv-kv Changes`\n"
     "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones, and needs --yes.\n"

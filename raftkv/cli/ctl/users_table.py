@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.interpreter.command_table import DATABASE, Argument, Call, Command, Handler, Option
+from raftkv.cli.interpreter.command_table import DATABASE, Argument, Call, Command, Flag, Handler
 from raftkv.cli.output.forms import Forms, as_typed, json_bytes, table
 from raftkv.cli.output.results import Result, UserList, count
 
@@ -95,9 +95,9 @@ USER_COMMANDS = (
         _handler("secret"),
         (_NAME,),
         (
-            Option(("--keep-old",), "keep the current credential valid too", variable=False),
-            Option(("--drop-old",), "only revoke the older of the user's two credentials", variable=False),
-            Option(
+            Flag(("--keep-old",), "keep the current credential valid too", variable=False),
+            Flag(("--drop-old",), "only revoke the older of the user's two credentials", variable=False),
+            Flag(
                 ("--certificate",),
                 "instead of a secret, accept a client certificate with the common name NAME",
                 variable=False,
@@ -129,7 +129,7 @@ USER_COMMANDS = (
         "revoke permissions, or remove a user",
         _handler("deny"),
         (_NAME, Argument("PERMISSION,…", required=False, completes="permissions"), _PREFIX),
-        (DATABASE, Option(("--all",), "remove the user, with its secrets and permissions", variable=False)),
+        (DATABASE, Flag(("--all",), "remove the user, with its secrets and permissions", variable=False)),
         "Revokes the grants on PREFIX and on all longer prefixes; without PREFIX, on all prefixes. It is refused if\n"
         "another grant would still give the permission, or if no admin would remain.\n" + _REVOKES,
         ("Deny app write app:", "Deny app script", "Deny app --all"),
@@ -141,7 +141,7 @@ USER_COMMANDS = (
         "show or set the authentication mode",
         _handler("auth"),
         (Argument("|".join(MODES), required=False, choices=MODES),),
-        (Option(("--wait",), "wait until all replicas have the current user table", variable=False),),
+        (Flag(("--wait",), "wait until all replicas have the current user table", variable=False),),
         "off: permissions are not checked.\n"
         "trial: a request that lacks a permission is written to the audit log, and executed.\n"
         "on: such a request is refused. All daemons must be running with the cluster key, a user must be an admin,\n"

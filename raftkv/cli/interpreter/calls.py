@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.interpreter.command_table import Call, InTransaction
+from raftkv.cli.interpreter.command_table import VALUE_FILE, Call, InTransaction
+from raftkv.cli.interpreter.options import IF_VERSION, KEEP_TTL
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.key_hints import hint_at_absent_key
 from raftkv.cli.output.results import Missing, Result
@@ -27,10 +28,10 @@ async def run_call(session: Session, call: Call) -> Result:
 
     The command table allows some commands only inside a transaction, and others only outside.
     """
-    name, place = call.command.name, call.command.in_transaction
-    if session.in_transaction and place is InTransaction.REFUSED:
+    name, rule = call.command.name, call.command.in_transaction
+    if session.in_transaction and rule is InTransaction.REFUSED:
         raise UsageError(f"{name} is not allowed inside a transaction; Commit or Abort it first")
-    if not session.in_transaction and place is InTransaction.NEEDED:
+    if not session.in_transaction and rule is InTransaction.NEEDED:
         where = "; one-shot commands can't use one" if session.one_shot else "; Begin opens one"
         raise UsageError(f"{name}: no transaction is open{where}")
     if name == "Abort" and session.transaction_failure is None:
@@ -56,7 +57,7 @@ def with_values(call: Call, *, on_a_line: bool) -> Call:
     if not any(argument.is_value for argument in call.command.arguments):
         return call
     _refuse_former_forms(call, on_a_line)
-    name, words, path = call.command.name, list(call.words), call.options.get("file")
+    name, words, path = call.command.name, list(call.words), call.get(VALUE_FILE)
     special = [
         position
         for position, (argument, _) in enumerate(call.arguments())
@@ -91,7 +92,7 @@ def _refuse_former_forms(call: Call, on_a_line: bool) -> None:
                 f"{call.command.name}: a quoted value is literal, so write one @ instead of @@; if both are meant, "
                 "put -- before the value"
             )
-    value, is_update = call.words[-1], call.options.keys() >= {"if_version", "keep_ttl"} and len(call.words) > 1
+    value, is_update = call.words[-1], IF_VERSION in call.options and call.get(KEEP_TTL) and len(call.words) > 1
     if is_update and not on_a_line and call.literal and value[:2] == b"@/" and os.path.isfile(value[1:]):  # noqa: PTH113
         raise UsageError(
             f"{call.command.name}: after --, @FILE doesn't read a file; write --file PATH before the --, or pass the "

@@ -1,6 +1,6 @@
 """The command table: the definitions of commands, their arguments and their options.
 
-The table is the only description of each command. `help`, `--help` and the parser (`commands/parsing.py`) all read
+The table is the only description of each command. `help`, `--help` and the parser (`parsing.py`) all read
 it. This module never contacts a server and never prints.
 """
 
@@ -11,11 +11,12 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
 from msgspec import Struct, field
 
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.interpreter.options import NO_OPTIONS, TTL, OptionKey, OptionValues
 from raftkv.cli.interpreter.words import JSON_HINT, begins_json, show_word
 from raftkv.cli.output.forms import OK, Forms
 from raftkv.protocol.durations import parse_lifetime
@@ -26,12 +27,14 @@ if TYPE_CHECKING:
 
 PROGRAM_USAGE = "[-- COMMAND …]"
 
+T = TypeVar("T")
+
 
 class Argument(Struct, frozen=True):
     """One argument of a command: one word, or several if `many`.
 
     `is_value`: the word is a value, which may also come from a file or from standard input (`calls.with_values`).
-    `completes` says what a shell offers for it: keys, gids, departed groups, shards, txids, files, commands, places
+    `completes` says what a shell offers for it: keys, gids, departed groups, shards, txids, files, commands, names
     of replicas, waiting daemons, nodes, users, permissions, contexts, or line (a whole command).
     If there are `choices`, it must be one of them. `if_empty` is as in `Option`.
     `is_destructive`: a stray word here loses data, so scripts and the shell refuse one that looks like shell syntax.
@@ -53,10 +56,10 @@ class Argument(Struct, frozen=True):
         return shown if self.required else f"[{shown}]"
 
 
-class Option(Struct, frozen=True):
-    """An option of a program or of one command.
+class AnyOption(Struct, frozen=True):
+    """An option of a program or of one command. Declare it as an `Option`, a `Flag` or a `Repeatable`.
 
-    `parse` turns the text behind it into a value, or raises ValueError. An option without `parse` is a flag.
+    `parse` turns the text behind it into a value, or raises ValueError.
     """
 
     names: tuple[str, ...]
@@ -72,11 +75,16 @@ class Option(Struct, frozen=True):
     forms: Forms | None = None  # how the result looks with this option; None: as without it
     if_empty: str = ""  # a command that writes refuses an empty value; this says what it "would" do, and the fix
     completes: str = ""  # "keys" if its value is a key or prefix: the shell offers keys, and --db applies to it
-    many: bool = False  # it may be given several times, and its value is a tuple; no variable can set it
+    many: ClassVar[bool] = False
+
+    @property
+    def absent(self) -> object:
+        """The value if the option wasn't given."""
+        return None
 
     @property
     def key(self) -> str:
-        """The option's key in `Call.options`: its first long name as a Python identifier."""
+        """The option's key in `OptionValues`: its first long name as a Python identifier."""
         longest = next(name for name in self.names if name.startswith("--"))
         return longest[2:].replace("-", "_")
 
@@ -92,15 +100,44 @@ class Option(Struct, frozen=True):
         return f"{names} {self.metavar}" if self.parse else names
 
 
+class Option(AnyOption, Generic[T], frozen=True):
+    """An option with one value."""
+
+    parse: Callable[[str], T]
+
+    @property
+    def absent(self) -> T | None:
+        return None
+
+
+class Flag(AnyOption, frozen=True):
+    """An option without a value."""
+
+    @property
+    def absent(self) -> bool:
+        return False
+
+
+class Repeatable(AnyOption, Generic[T], frozen=True):
+    """An option that may be given several times. No variable can set it."""
+
+    parse: Callable[[str], T]
+    many: ClassVar[bool] = True
+
+    @property
+    def absent(self) -> tuple[T, ...]:
+        return ()
+
+
 VALUE_FILE = Option(("--file",), "read the value from PATH, instead of the last argument", str, "PATH", variable=False)
 
 
 class Call(Struct, frozen=True):
-    """A command as the user called it: with its arguments (`words`), and the values of its options by key."""
+    """A command as the user called it: with its arguments (`words`), and the values of its options."""
 
     command: Command
     words: tuple[bytes, ...]
-    options: Mapping[str, Any]
+    options: OptionValues = NO_OPTIONS
     quoted: tuple[bool, ...] = ()  # for each of the words whether it stood in quotes
     program: tuple[bytes, ...] = ()  # the program after `--` and its arguments, if the command takes one
     literal: int = 0  # how many of the last words stood after `--`
@@ -114,9 +151,17 @@ class Call(Struct, frozen=True):
         declared = self.command.arguments
         return ((declared[min(position, len(declared) - 1)], word) for position, word in enumerate(self.words))
 
-    def values_of(self, option: Option) -> tuple[Any, ...]:
-        """Return the values that the option was given: none, one, or several if it is `many`."""
-        value = self.options.get(option.key)
+    @overload
+    def get(self, option: OptionKey[T]) -> T: ...
+    @overload
+    def get(self, option: OptionKey[T | None], default: T) -> T: ...
+    def get(self, option: OptionKey[Any], default: Any = None) -> Any:
+        """Return an option's value. If it wasn't given, that is `default`, or else None, False or ()."""
+        return self.options.get(option, default)
+
+    def values_of(self, option: AnyOption) -> tuple[Any, ...]:
+        """Return the values that the option was given: none, one, or several if it is `Repeatable`."""
+        value = self.options.by_key.get(option.key)
         return () if value is None else value if option.many else (value,)
 
     def is_literal(self, position: int) -> bool:
@@ -130,7 +175,7 @@ class Call(Struct, frozen=True):
         That is the same for all calls of a command, unless an option makes it print something else, as in
         `Upgrade --dry-run`, or several words, as in `Get KEY KEY`.
         """
-        given = (option.forms for option in self.command.options if self.options.get(option.key))
+        given = (option.forms for option in self.command.options if self.get(option))
         usual = self.command.forms_of_many if len(self.words) > 1 else None
         return next((forms for forms in given if forms is not None), usual or self.command.forms)
 
@@ -191,7 +236,7 @@ class Command(Struct, frozen=True):
     summary: str  # short enough for one row of `help` at 80 columns
     run: Handler
     arguments: tuple[Argument, ...] = ()
-    options: tuple[Option, ...] = ()
+    options: tuple[AnyOption, ...] = ()
     details: str = ""
     examples: tuple[str, ...] = ()
     danger: str = ""  # a warning for the help; an option that loses data has its own
@@ -210,7 +255,7 @@ class Command(Struct, frozen=True):
         return " ".join([self.name, *(argument.usage for argument in self.arguments)])
 
     @property
-    def typical_options(self) -> list[Option]:
+    def typical_options(self) -> list[AnyOption]:
         """The options for usage lines and hints, which leave out those that all keys or all values take."""
         return [option for option in self.options if option not in (DATABASE, VALUE_FILE)]
 
@@ -236,7 +281,7 @@ class Command(Struct, frozen=True):
 
     def _hints(self, words: Sequence[bytes]) -> Iterator[str]:
         """Yield advice on the likely causes of extra arguments: an expiry without --ttl, or missing quotes."""
-        if any(option.key == "ttl" for option in self.options):
+        if any(option.key == TTL.key for option in self.options):
             text = b" ".join(words[len(self.arguments) :]).decode("ascii", "replace").lower()
             found = re.fullmatch(r"(?:(ex|px|ttl|expires?)[ =])?(.*)", text, re.DOTALL)  # as in Redis: EX 30
             assert found is not None
@@ -262,7 +307,7 @@ class CommandTable(Struct, frozen=True):
     program: str  # raftkv-kv or raftkv-ctl
     about: str
     commands: tuple[Command, ...]
-    options: tuple[Option, ...]
+    options: tuple[AnyOption, ...]
     examples: tuple[str, ...] = ()  # whole command lines, as typed in a shell
     others: Callable[[], Mapping[str, str]] = dict  # the program that has it, for each command of another one
     by_name: dict[str, Command] = field(default_factory=dict)
@@ -337,4 +382,4 @@ def parse_count(text: str, least: int = 1, most: int = 1 << 62) -> int:
 DATABASE = Option(
     ("--db",), "keys and prefixes are those of Redis database N", partial(parse_count, least=0), "N", variable=False
 )
-"""`commands/index.py` adds this to every command that takes a key or a prefix."""
+"""`index.py` adds this to every command that takes a key or a prefix."""

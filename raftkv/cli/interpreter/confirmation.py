@@ -13,24 +13,28 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.interpreter.command_table import Call, Handler, Option
+from raftkv.cli.interpreter.command_table import AnyOption, Call, Handler
+from raftkv.cli.interpreter.options import DRY_RUN, YES, Named
 from raftkv.cli.output.results import Done, Nothing, Previewed, Result
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
 
 
+DANGER: Named[str | None] = Named("danger", None)
+"""A preview sets this to replace the option's `danger` with a more exact one."""
+
+
 def _danger_of(call: Call, cluster: str) -> str | None:
-    """A preview may have replaced the option's `danger` with a more exact one."""
     for option in call.command.options if not _needs_no_question(call) else ():
         if option.danger and _is_given(call, option):
-            danger = call.options.get("danger", option.danger)
+            danger = call.get(DANGER, option.danger)
             return f"{call} {option.names[-1]}{cluster and f' on cluster {cluster}'}: {danger}"
     return None
 
 
 def _needs_no_question(call: Call) -> bool:
-    return bool(call.options.get("yes") or call.options.get("dry_run"))
+    return call.get(YES) or call.get(DRY_RUN)
 
 
 def question_about(call: Call, cluster: str) -> str | None:
@@ -70,18 +74,19 @@ def after_preview(call: Call, preview: Call) -> Call:
     assert isinstance(preview.command.run, _Preview)
     result = preview.command.run.result
     if isinstance(result, Previewed):
-        return replace(call, options={**call.options, **result.options})
+        return replace(call, options=call.options | result.options)
     if not isinstance(result, Done):
         return call
 
     async def report(session: Session, call: Call) -> Result:
         return result
 
-    return replace(call, command=replace(call.command, run=report, writes=False), options={**call.options, "yes": True})
+    command = replace(call.command, run=report, writes=False)
+    return replace(call, command=command, options=call.options.with_value(YES, True))
 
 
-def _is_given(call: Call, option: Option) -> bool:
-    return call.options.get(option.key) not in (None, False)
+def _is_given(call: Call, option: AnyOption) -> bool:
+    return call.get(option) not in (None, False, ())
 
 
 def is_yes(answer: str) -> bool:

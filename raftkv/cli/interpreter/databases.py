@@ -7,15 +7,12 @@ they can't reach a key of another database.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 from msgspec.structs import replace
 
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.interpreter.command_table import DATABASE, Call
+from raftkv.cli.interpreter.options import ALL, FROM, KEY, PREFIX, TO
 from raftkv.protocol.cluster_versions import DATABASES_PREFIX
-
-if TYPE_CHECKING:
-    from raftkv.cli.interpreter.command_table import Call
 
 PRINTED_PREFIX = b"\\xff" + DATABASES_PREFIX[1:]
 """How Scan and the manual print the beginning of such keys."""
@@ -23,7 +20,7 @@ PRINTED_PREFIX = b"\\xff" + DATABASES_PREFIX[1:]
 
 def database_prefix(call: Call) -> bytes:
     """Return the prefix of the call's --db, which is empty without one. Raises UsageError."""
-    if not (number := call.options.get("db")):
+    if not (number := call.get(DATABASE)):
         return b""
     from raftkv.redis.execution.databases import PREFIXES
 
@@ -34,7 +31,7 @@ def database_prefix(call: Call) -> bytes:
 
 def check_in_database_0(call: Call, prefix: bytes) -> None:
     """Raise UsageError if the call has `--db 0`, but `prefix` reaches other databases. Database 0 has no prefix."""
-    if call.options.get("db") == 0 and (DATABASES_PREFIX.startswith(prefix) or prefix.startswith(DATABASES_PREFIX)):
+    if call.get(DATABASE) == 0 and (DATABASES_PREFIX.startswith(prefix) or prefix.startswith(DATABASES_PREFIX)):
         raise UsageError(
             f"{call.command.name}: database 0 has no prefix of its own, so this also covers other databases; specify "
             "a longer prefix, or omit --db to include them"
@@ -45,32 +42,32 @@ def in_database(call: Call) -> Call:
     """Return the call with stored keys and prefixes. `--all`, or no PREFIX in a read, means the whole database."""
     command = call.command
     takes_prefix = bool(command.arguments) and command.arguments[0].name == "PREFIX"
-    if takes_prefix and call.options.get("all"):
+    if takes_prefix and call.get(ALL):
         call = replace(call, words=(b"", *call.words), quoted=(True, *call.quoted))
-    if "db" not in call.options:
+    if DATABASE not in call.options:
         return call
-    options: dict[str, Any] = dict(call.options)
-    if takes_prefix and not call.words and "key" not in options and not command.writes:
+    options = call.options
+    if takes_prefix and not call.words and KEY not in options and not command.writes:
         call = replace(call, words=(b"",), quoted=(True,))
-    if "prefix" not in options and any(option.key == "prefix" for option in command.options):
+    if PREFIX not in options and any(option.key == PREFIX.key for option in command.options):
         takes_keys = any(argument.completes == "keys" for argument in command.arguments)
-        if not takes_keys:
-            options["prefix"] = b""
-        elif not call.words and options.keys() & {"all", "from", "to"}:
-            options["prefix"] = b""
-            if options.keys().isdisjoint(("from", "to")):
-                del options["all"]
+        has_bounds = FROM in options or TO in options
+        if not takes_keys or (not call.words and has_bounds):
+            options = options.with_value(PREFIX, b"")
+        elif not call.words and ALL in options:
+            options = options.with_value(PREFIX, b"").without(ALL)
     start = database_prefix(call)
 
     def stored(key: bytes) -> bytes:
         check_in_database_0(call, key)
         return key if key.startswith(start) else start + key
 
+    call = replace(call, options=options)
     for option in command.options:
-        if option.completes == "keys" and (value := options.get(option.key)) is not None:
+        if option.completes == "keys" and (values := call.values_of(option)):
             if option.many:
-                options[option.key] = tuple(map(stored, value))
-            elif not value.startswith(PRINTED_PREFIX):  # an --after, which its command decodes
-                options[option.key] = stored(value)
+                options = options.with_value(option, tuple(map(stored, values)))
+            elif not values[0].startswith(PRINTED_PREFIX):  # an --after, which its command decodes
+                options = options.with_value(option, stored(values[0]))
     words = tuple(stored(word) if argument.completes == "keys" else word for argument, word in call.arguments())
     return replace(call, words=words, options=options)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import DRY_RUN, KEY, ONLY, RECURSIVE, SHARDS
 from raftkv.protocol.errors import Denied, show
 
 _WEAKER = re.compile(r"(.*?' has no )(read|monitor) permission(.*)")
@@ -20,14 +21,12 @@ def for_command(call: Call, error: BaseException) -> BaseException:
     name = call.command.name
     # A preview only reads.
     writes = call.command.writes or name in ("Backup", "Verify", "Delete", "Import", "Keep", "Undo")
-    if match is None or not writes or name in ("Commit", "Retain") or call.options.get("dry_run"):
+    if match is None or not writes or name in ("Commit", "Retain") or call.get(DRY_RUN):
         return error
     user, weaker, where = match.groups()
-    if name == "Cp" and not where.startswith(
-        f" on {show(call.words[1])}"[: -1 if call.options.get("recursive") else None]
-    ):
+    if name == "Cp" and not where.startswith(f" on {show(call.words[1])}"[: -1 if call.get(RECURSIVE) else None]):
         return error  # the source is only read
-    if name == "Restore" and not call.options.keys() & {"only", "key", "shards"}:
+    if name == "Restore" and not any(option in call.options for option in (ONLY, KEY, SHARDS)):
         return Denied(f"{user}admin permission")
     needed = "write" if weaker == "read" else "backup" if name in ("Backup", "Verify") else "admin"
     return Denied(f"{user}{needed} permission{where}")

@@ -10,7 +10,7 @@ import shutil
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 
-from raftkv.cli.interpreter.command_table import Command, CommandTable, Option
+from raftkv.cli.interpreter.command_table import AnyOption, Command, CommandTable
 
 COLUMNS_MIN, COLUMNS_MAX = 40, 80
 TEXT_COLUMNS_MIN = 30
@@ -62,7 +62,7 @@ def _examples(examples: Sequence[str]) -> list[str]:
     return ["", "Examples:", *(f"  {example}" for example in examples)] if examples else []
 
 
-def _options(options: Sequence[Option]) -> Iterator[str]:
+def _options(options: Sequence[AnyOption]) -> Iterator[str]:
     rows = []
     for option in options:
         default = f"; default: {option.default}" if option.default else ""

@@ -10,6 +10,7 @@ import asyncio
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed, UsageError, describe, exit_code_of
 from raftkv.cli.interpreter.calls import run_call
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import OUTPUT, SNAPSHOT
 from raftkv.cli.interpreter.session import Session
 from raftkv.cli.output.printers import OutputClosed, OutputFailed, Printer, note
 from raftkv.cli.output.results import Done, Result
@@ -33,8 +34,7 @@ async def execute(session: Session, printer: Printer, call: Call) -> ExitCode:
 async def show(session: Session, printer: Printer, call: Call, result: Result) -> ExitCode:
     """Print the result of a call. Raises OutputClosed, LocalFailure, and Unreported after a write."""
     try:
-        option = call.options.get
-        return await printer.show(result, call.forms, option("output"), may_block=not option("snapshot"))
+        return await printer.show(result, call.forms, call.get(OUTPUT), may_block=not call.get(SNAPSHOT))
     except (OutputClosed, OutputFailed) as error:
         if not isinstance(result, Done) or not call.command.writes or session.in_transaction:
             raise
@@ -100,14 +100,8 @@ def interrupted(session: Session, call: Call) -> str:
 
     It says whether the command may still have an effect, and how to continue.
     """
-    made, session.config_made = session.config_made, None
-    advice, session.interrupt_advice = session.interrupt_advice, None
-    if advice is not None:
+    if advice := session.take_interrupt_advice():
         return f"{call}: interrupted; {advice}"
-    if call.command.writes and made is not None:
-        from raftkv.cli.ctl.shards.migration_wait import WAIT_ADVICE
-
-        return f"{call}: interrupted; configuration {made} was committed, and {WAIT_ADVICE}"
     if call.command.writes and session.unsettled_at_interrupt:
         if call.command.name == "Commit":
             txid = session.unsettled_at_interrupt[0].split()[-1]

@@ -13,14 +13,15 @@ from msgspec import Struct
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.interpreter.command_table import (
     VALUE_FILE,
+    AnyOption,
     Call,
     Command,
     CommandTable,
     InTransaction,
-    Option,
     nearest_name,
 )
 from raftkv.cli.interpreter.databases import in_database
+from raftkv.cli.interpreter.options import OptionValues
 from raftkv.cli.interpreter.slips import refuse_semicolon, refuse_shell_syntax, refuse_slips
 from raftkv.cli.interpreter.words import SHELL_SYNTAX, Word, show_word
 from raftkv.client.settings import SWITCH_TEXTS
@@ -66,7 +67,7 @@ class Parsed(Struct, frozen=True):
 
     command: Command | None
     words: tuple[bytes, ...]
-    options: dict[str, Any]
+    options: OptionValues
     quoted: tuple[bool, ...] = ()
     program: tuple[bytes, ...] = ()
     literal: int = 0
@@ -77,7 +78,7 @@ class Parsed(Struct, frozen=True):
         `command` must not be None. Raises UsageError if there are too few or too many arguments, or for a slip.
         """
         assert self.command is not None
-        words, has_file = self.words, VALUE_FILE in self.command.options and "file" in self.options
+        words, has_file = self.words, VALUE_FILE in self.command.options and VALUE_FILE in self.options
         if has_file and len(words) >= len(self.command.arguments):
             raise UsageError(f"{self.command.name} takes {self.command.arguments[-1].name} or --file, not both")
         self.command.check_arity((*words, b"") if has_file and words else words)
@@ -107,7 +108,7 @@ def parse(
     for command in table.commands:
         known.update({name: option for option in command.options for name in option.names})
     plain: list[Word] = []
-    given: dict[str, tuple[Option, str, str | None]] = {}  # as typed: what a value means depends on the command
+    given: dict[str, tuple[AnyOption, str, str | None]] = {}  # as typed: what a value means depends on the command
     program: list[Word] | None = None
     repeated = ""
     texts: dict[str, list[str | None]] = {}
@@ -174,7 +175,7 @@ def parse(
     return Parsed(
         command_row,
         tuple(word.data for word in words_after),
-        {key: value for key, value in options.items() if value is not False or key == "insecure"},
+        OptionValues({key: value for key, value in options.items() if value is not False or key == "insecure"}),
         tuple(word.quoted for word in words_after),
         tuple(word.data for word in program or ()),
         0 if literal_from is None else max(len(plain) - literal_from, 0),
@@ -218,8 +219,8 @@ def _foreign_option(table: CommandTable, command: Command | None, name: str) -> 
 
 
 def _option(
-    table: CommandTable, command: Command | None, known: Mapping[str, Option], data: bytes
-) -> tuple[str, Option, str | None]:
+    table: CommandTable, command: Command | None, known: Mapping[str, AnyOption], data: bytes
+) -> tuple[str, AnyOption, str | None]:
     """Find the option that is meant by a word such as `--limit`, `--limit=5` or `-ojson`.
 
     Returns its name as typed, the option, and its text, which is None unless it is in the same word. Raises UsageError
@@ -244,7 +245,7 @@ def _option(
     raise UsageError(f"unknown option {shown}; {hint}put `--` before arguments that begin with a dash")
 
 
-def _value(option: Option, name: str, text: str | None) -> Any:
+def _value(option: AnyOption, name: str, text: str | None) -> Any:
     """Convert the text of an option to its value. A flag without a text is True. Raises UsageError."""
     if option.parse is None:
         if text is None:

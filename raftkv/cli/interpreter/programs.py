@@ -15,14 +15,19 @@ from functools import partial
 from itertools import dropwhile, pairwise
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftkv.cli import interrupts
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.interpreter.calls import with_values
 from raftkv.cli.interpreter.command_table import (
+    VALUE_FILE,
+    AnyOption,
     Argument,
     Call,
     Command,
     CommandTable,
+    Flag,
     InTransaction,
     Option,
     parse_count,
@@ -30,6 +35,7 @@ from raftkv.cli.interpreter.command_table import (
 from raftkv.cli.interpreter.confirmation import after_preview, ask_once, can_ask, preview_of
 from raftkv.cli.interpreter.index import load_commands
 from raftkv.cli.interpreter.oneshot import LeaveShell, run_one
+from raftkv.cli.interpreter.options import OUTPUT, TIMEOUT, OptionValues
 from raftkv.cli.interpreter.parsing import Parsed, parse
 from raftkv.cli.interpreter.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
 from raftkv.cli.interpreter.words import Word
@@ -58,15 +64,32 @@ from raftkv.client.settings import (
 WINDOW_MAX = 10_000
 
 
-OPTIONS = (
-    Option(
-        ("--controllers", "--ctrl-peers"),
-        "controller addresses",
-        parse_controllers,
-        "HOST:PORT,…",
-        "the cluster of `raftkv local up`",
-        program_only=True,
-    ),
+_CONTROLLERS = Option(
+    ("--controllers", "--ctrl-peers"),
+    "controller addresses",
+    parse_controllers,
+    "HOST:PORT,…",
+    "the cluster of `raftkv local up`",
+    program_only=True,
+)
+_KEEP_GOING = Flag(
+    ("--keep-going",),
+    "in a script, continue after errors; exit with the first error's code",
+    program_only=True,
+)
+_PIPELINE = Option(
+    ("--pipeline",),
+    "in a script, keep up to N single-key commands in flight; output stays in order",
+    partial(parse_count, most=WINDOW_MAX),
+    "N",
+    "1",
+    program_only=True,
+)
+_INSECURE = Flag(("--insecure",), INSECURE_HELP, program_only=True)
+_VERSION = Flag(("--version",), "show the version", program_only=True, variable=False)
+_HELP = Flag(("-h", "--help"), "show help on the program or the command", program_only=True, variable=False)
+OPTIONS: tuple[AnyOption, ...] = (
+    _CONTROLLERS,
     Option(("--context",), CONTEXT_HELP, str, "NAME", program_only=True),
     Option(
         ("-o", "--output"),
@@ -83,24 +106,13 @@ OPTIONS = (
         "SECONDS",
         f"{TIMEOUT_S_DEFAULT:g}",
     ),
-    Option(
-        ("--keep-going",),
-        "in a script, continue after errors; exit with the first error's code",
-        program_only=True,
-    ),
-    Option(
-        ("--pipeline",),
-        "in a script, keep up to N single-key commands in flight; output stays in order",
-        partial(parse_count, most=WINDOW_MAX),
-        "N",
-        "1",
-        program_only=True,
-    ),
+    _KEEP_GOING,
+    _PIPELINE,
     *(Option((name,), text, str, "FILE", program_only=True) for name, text in TLS_OPTIONS.items()),
     *(Option((name,), text, str, metavar, program_only=True) for name, (metavar, text) in CREDENTIAL_OPTIONS.items()),
-    Option(("--insecure",), INSECURE_HELP, program_only=True),
-    Option(("--version",), "show the version", program_only=True, variable=False),
-    Option(("-h", "--help"), "show help on the program or the command", program_only=True, variable=False),
+    _INSECURE,
+    _VERSION,
+    _HELP,
 )
 
 _ABOUT = {
@@ -202,7 +214,7 @@ def table_for(program: str, words: Sequence[Word]) -> CommandTable:
     with suppress(UsageError):
         parsed = parse(table, words, environment={})
         command = parsed.command
-        if command is not None and command.name != "Help" and not parsed.options.get("help"):
+        if command is not None and command.name != "Help" and not parsed.options.get(_HELP):
             known = {name for option in (*table.options, *command.options) for name in option.names}
             if all(text.partition("=")[0] in known for text in texts if text[:2] == "--" and text[2:]):
                 return table
@@ -258,7 +270,11 @@ def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]
     words = [Word(os.fsencode(argument)) for argument in arguments]
     call = parse(table_for(program, words), words, environment={}).call()
     settings = Settings(
-        program, sent_with["controllers"], sent_with["timeout"], sent_with["output"], selection=_selection(call.options)
+        program,
+        sent_with["controllers"],
+        sent_with["timeout"],
+        sent_with["output"],
+        selection=_selection(call.options.by_key),
     )
     user, secret = sent_with["login"] or (None, b"")
     access = {name: sent_with[name] for name in ("ssl", "insecure", "withheld")}
@@ -272,7 +288,7 @@ def _selection(given: Mapping[str, Any]) -> tuple[str, ...]:
     for name in ("--controllers", "--context", *TLS_OPTIONS, *CREDENTIAL_OPTIONS):
         if (value := given.get(name[2:].replace("-", "_"))) is not None:
             words += [name, value if isinstance(value, str) else ",".join(value)]
-    return (*words, "--insecure") if given.get("insecure") else tuple(words)
+    return (*words, "--insecure") if given.get(_INSECURE.key) else tuple(words)
 
 
 def _check_help(command: Command, arguments: Sequence[str]) -> None:
@@ -290,7 +306,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     words = [Word(os.fsencode(argument)) for argument in arguments]
     table = table_for(program, words)
     parsed = parse(table, words, environment={})
-    if parsed.options.get("help"):
+    if parsed.options.get(_HELP):
         if parsed.command is not None and parsed.words:
             _check_help(parsed.command, arguments)
         from raftkv.cli.interpreter.help import help_text
@@ -298,13 +314,13 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         write_all(sys.stdout.buffer, help_text(table, parsed.command).encode() + b"\n")
         sys.stdout.buffer.flush()
         return ExitCode.DONE
-    if parsed.options.get("version"):
+    if parsed.options.get(_VERSION):
         from raftkv import __version__
 
         sys.stdout.buffer.write(f"{program}, version {__version__}\n".encode())
         sys.stdout.buffer.flush()
         return ExitCode.DONE
-    given = parsed.options
+    given = parsed.options.by_key
     needs_cluster = parsed.command is None or parsed.command.name not in ("Help", "Version")
     context = config_file.selected_context(given, environment) if needs_cluster else ""
     config = config_file.load(environment)
@@ -312,13 +328,12 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         os.environ[CONTEXT_VARIABLE] = context
     environment, file = config_file.in_context(config, context, environment)
     parsed = parse(table, words, environment=environment)
-    explicit_timeout_s, explicit_insecure = parsed.options.get("timeout"), parsed.options.get("insecure")
-    for key, value in file.items():
-        parsed.options.setdefault(key, value)
-    controllers = parsed.options.get("controllers") or local_controllers()
+    explicit_timeout_s, explicit_insecure = parsed.options.get(TIMEOUT), parsed.options.by_key.get(_INSECURE.key)
+    parsed = replace(parsed, options=OptionValues(file) | parsed.options)
+    controllers = parsed.options.get(_CONTROLLERS) or local_controllers()
     access = select_access(controllers, given, environment, file)
     call = None if parsed.command is None else parsed.call()
-    if reads_stdin(access) and (call is None or b"-" in call.words or call.options.get("file") in ("-", b"-")):
+    if reads_stdin(access) and (call is None or b"-" in call.words or call.get(VALUE_FILE) in ("-", b"-")):
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
         )
@@ -327,11 +342,11 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     settings = Settings(
         program,
         controllers,
-        parsed.options.get("timeout", TIMEOUT_S_DEFAULT),
-        parsed.options.get("output") or ("table" if sys.stdout.isatty() else "plain"),
+        parsed.options.get(TIMEOUT, TIMEOUT_S_DEFAULT),
+        parsed.options.get(OUTPUT) or ("table" if sys.stdout.isatty() else "plain"),
         cert,
         ca,
-        "" if "controllers" in given else context,
+        "" if _CONTROLLERS.key in given else context,
         file.get("protected", False),
         explicit_timeout_s,
         _selection(given),
@@ -382,7 +397,7 @@ def _script(
         printer,
         table,
         environment=environment,
-        keep_going=parsed.options.get("keep_going", False),
-        window=parsed.options.get("pipeline", 1),
+        keep_going=parsed.options.get(_KEEP_GOING),
+        window=parsed.options.get(_PIPELINE, 1),
     )
     return interrupts.run(script.run(sys.stdin.fileno()), session.interrupt)

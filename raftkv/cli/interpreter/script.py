@@ -327,8 +327,8 @@ class Script:
         ended = [entry for entry in self._running if entry.call is not None and not entry.task.done()]
         if not ended:
             after = f" after line {self._line_number}" if self._line_number else ""
-            advice = f"; {self._session.interrupt_advice}" if self._session.interrupt_advice else ""
-            note(f"{self._table.program}: interrupted{after}{advice}")
+            advice = self._session.take_interrupt_advice()
+            note(f"{self._table.program}: interrupted{after}{f'; {advice}' if advice else ''}")
         for entry in ended:
             assert entry.call is not None
             self._note(entry.line_number, interrupted(self._session, entry.call))

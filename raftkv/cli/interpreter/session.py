@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from msgspec import Struct
 
 from raftkv.cli.exit_codes import UsageError, one_line
+from raftkv.cli.interpreter.options import SNAPSHOT, TIMEOUT, OptionValues
 from raftkv.client.access import is_rereadable
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
 from raftkv.client.settings import SettingsFile, local_controllers
@@ -147,6 +148,15 @@ class _SnapshotReader:
         await self._snapshot.close()
 
 
+class InterruptAdvice(Struct, eq=False):
+    """The end of the message after Ctrl-C. A function is called at that moment. None or empty means no advice."""
+
+    text: str | Callable[[], str | None] | None
+
+    def current(self) -> str | None:
+        return self.text() if callable(self.text) else self.text
+
+
 class Session:
     """What the commands of one program share: the settings, the open transaction, and the clients created so far.
 
@@ -177,26 +187,21 @@ class Session:
         """The writes that were in flight at Ctrl-C."""
         self.forecast: Forecast | None = None
         """What a Leave --lost would lose, as the user was told before the last question."""
-        self.config_made: int | None = None
-        """The number of the configuration that a Join, Leave or Move has created, while it waits for the migrations.
-
-        After Ctrl-C the number stays, for the message.
-        """
-        self.interrupt_advice: str | None = None
-        """The end of the message after Ctrl-C: how to continue, for example, an Import, Upgrade or Replace."""
+        self._open_advice: list[InterruptAdvice] = []
+        self._advice_at_interrupt: str | None = None
         self.secret_changes = 0
         """How often the user has replaced its own secret. A client from `own_controllers` keeps the one it had."""
 
-    def timeout_s(self, options: Mapping[str, Any]) -> float:
+    def timeout_s(self, options: OptionValues) -> float:
         """Return the timeout of a call: the one in its `options`, or else that of the program."""
-        return float(options.get("timeout", self.settings.timeout_s))
+        return float(options.get(TIMEOUT, self.settings.timeout_s))
 
     @property
     def may_be_restricted(self) -> bool:
         """Whether the session logs in as a user, whose grants may cover only some keys."""
         return self._connector.has_user or bool(self.settings.tls_cert)
 
-    def kv(self, options: Mapping[str, Any]) -> RaftKV:
+    def kv(self, options: OptionValues) -> RaftKV:
         """Return the key-value client for a call with these `options`.
 
         Raises UsageError if no controllers are known.
@@ -206,23 +211,23 @@ class Session:
             self._kv[timeout_s] = self._connector.kv(addresses, timeout_s)
         return self._kv[timeout_s]
 
-    def collections(self, options: Mapping[str, Any], kv: RaftKV | None = None) -> Collections:
+    def collections(self, options: OptionValues, kv: RaftKV | None = None) -> Collections:
         """Return the client for keys of any type that belongs to `kv`, by default `kv(options)`."""
         return self._connector.collections(kv or self.kv(options))
 
-    def reader(self, options: Mapping[str, Any]) -> AbstractAsyncContextManager[RaftKV]:
+    def reader(self, options: OptionValues) -> AbstractAsyncContextManager[RaftKV]:
         """Provide `kv(options)`, or with --snapshot a client that reads from a new snapshot."""
-        if not options.get("snapshot"):
+        if not options.get(SNAPSHOT):
             return nullcontext(self.kv(options))
         if self.in_transaction:
             raise UsageError("--snapshot is not allowed inside a transaction, whose Commit checks its reads")
         return _SnapshotReader(self.kv(options).snapshot())
 
-    async def look_up(self, options: Mapping[str, Any], key: bytes) -> Value | None:
+    async def look_up(self, options: OptionValues, key: bytes) -> Value | None:
         """Read a key of any type, in the open transaction if there is one."""
         return await self.collections(options).get(key, self.open_transaction(options))
 
-    def controllers(self, options: Mapping[str, Any]) -> Controllers:
+    def controllers(self, options: OptionValues) -> Controllers:
         """Return the client of the controllers for a call with these `options`.
 
         Raises UsageError if no controllers are known.
@@ -239,7 +244,7 @@ class Session:
         """
         return self._connector.controllers(self._addresses(), timeout_s)
 
-    def own_backup_client(self, options: Mapping[str, Any]) -> BackupClient:
+    def own_backup_client(self, options: OptionValues) -> BackupClient:
         """Return a client for a Backup or Restore with these `options`, as `own_controllers` does."""
         return self._connector.backups(self._addresses(), self.timeout_s(options))
 
@@ -280,7 +285,7 @@ class Session:
         """Whether a Begin has been read, and no Commit or Abort since. The transaction itself may have failed."""
         return self.transaction is not None or self.transaction_failure is not None
 
-    def open_transaction(self, options: Mapping[str, Any]) -> Transaction | None:
+    def open_transaction(self, options: OptionValues) -> Transaction | None:
         """Return the transaction that the next command belongs to; None if none is open.
 
         The transaction adopts the timeout in the command's `options`. Raises Aborted if an earlier line of the
@@ -330,6 +335,28 @@ class Session:
         None means that it isn't known here, and a server has to be asked.
         """
         return self._outcomes.get(txid)
+
+    # ---- Ctrl-C
+
+    @contextmanager
+    def on_interrupt(self, text: str | Callable[[], str | None] | None = None) -> Iterator[InterruptAdvice]:
+        """If Ctrl-C cancels the block, end the message with this advice, such as how to continue an Import.
+
+        The block may change the advice's `text` as it makes progress. The innermost block that has advice gives it.
+        """
+        self._open_advice.append(advice := InterruptAdvice(text))
+        try:
+            yield advice
+        except asyncio.CancelledError:
+            self._advice_at_interrupt = self._advice_at_interrupt or advice.current()
+            raise
+        finally:
+            self._open_advice.remove(advice)
+
+    def take_interrupt_advice(self) -> str | None:
+        """Return and forget the advice of the command that was cancelled. A script may ask before its command ends."""
+        advice, self._advice_at_interrupt = self._advice_at_interrupt, None
+        return advice or next(filter(None, (each.current() for each in reversed(self._open_advice))), None)
 
     def interrupt(self, task: asyncio.Task[Any]) -> None:
         """Handle Ctrl-C: remember which writes may have applied, then cancel the task that waits for them."""

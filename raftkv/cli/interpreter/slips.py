@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.interpreter.databases import PRINTED_PREFIX
+from raftkv.cli.interpreter.options import AFTER
 from raftkv.cli.interpreter.words import LIKE_SHELL_SYNTAX, SHELL_SYNTAX, Word, show_word
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ def _slips(call: Call) -> Iterator[str]:
             name = option.names[-1]
             if option.if_empty and command.writes and not value:
                 yield f"an empty {name} would {option.if_empty}"
-            is_key = option.completes == "keys" and option.key != "after"  # which takes a key as it was printed
+            is_key = option.completes == "keys" and option.key != AFTER.key  # which takes a key as it was printed
             if is_key and value.startswith(PRINTED_PREFIX):
                 yield _printed_database(value, "--all " if "--all" in option.if_empty else "", f"{name} ")
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, aclosing, closing
 from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_bytes
 from raftkv.cli.kv.key_hints import hint_at_glob
 from raftkv.cli.kv.sources import FILE_OPTIONS
 from raftkv.cli.output.differences import DIFFERENCES, DIFFERENT_KEYS, Difference, summary_of
@@ -104,7 +104,7 @@ DIFF = Command(
             variable=False,
         ),
         Option(("--file",), "compare with a file or directory, read as by Import", parse_bytes, "PATH", variable=False),
-        Option(("--keys",), "print only the keys that differ, not their values", variable=False, forms=DIFFERENT_KEYS),
+        Flag(("--keys",), "print only the keys that differ, not their values", variable=False, forms=DIFFERENT_KEYS),
         *FILE_OPTIONS,
     ),
     "Compares the keys after their prefixes, in a snapshot of each cluster. The exit code is 0 if the sides are\n"

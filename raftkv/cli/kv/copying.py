@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction
 from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import escape_bytes, show_word
 from raftkv.cli.kv.key_hints import hint_at_absent_key, hint_at_glob
@@ -174,11 +174,11 @@ _COUNTED = Forms(
 )
 _ARGUMENTS = (Argument("FROM", completes="keys"), Argument("TO", completes="keys"))
 _OPTIONS = (
-    Option(("-r", "--recursive"), "FROM and TO are prefixes: take all keys that begin with FROM", variable=False),
-    Option(("--overwrite",), "replace targets that exist", variable=False),
-    Option(("--bare-prefix",), "accept a FROM or TO that seems to lack its final / or :", variable=False),
-    Option(("--batches",), "with --recursive: take any number of keys, in resumable batches", variable=False),
-    Option(("--dry-run",), "print each key and its target; write nothing", variable=False, forms=_STEPS),
+    Flag(("-r", "--recursive"), "FROM and TO are prefixes: take all keys that begin with FROM", variable=False),
+    Flag(("--overwrite",), "replace targets that exist", variable=False),
+    Flag(("--bare-prefix",), "accept a FROM or TO that seems to lack its final / or :", variable=False),
+    Flag(("--batches",), "with --recursive: take any number of keys, in resumable batches", variable=False),
+    Flag(("--dry-run",), "print each key and its target; write nothing", variable=False, forms=_STEPS),
 )
 
 COPY_COMMANDS = (

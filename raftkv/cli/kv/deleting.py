@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_bytes
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.key_hints import about_escapes, hint_at_escapes, hint_at_glob, looks_escaped
 from raftkv.cli.kv.options import BOUNDS, IF_VERSION, KEYS_IN_FLIGHT, bounds_of, check_if_version
@@ -174,14 +174,14 @@ _PREFIX_OPTIONS = (
         preview=preview_prefix_deletion,
         if_empty="delete all keys; write `Delete --all` if that is meant, or only --from and --to for a range",
     ),
-    Option(
+    Flag(
         ("--all",),
         "delete all keys, in all Redis databases unless --db selects one; prompts like --prefix",
         variable=False,
         danger="all keys will be permanently deleted",
         preview=preview_prefix_deletion,
     ),
-    Option(("--yes",), "skip the confirmation prompt of --prefix, --all, --from and --to", variable=False),
+    Flag(("--yes",), "skip the confirmation prompt of --prefix, --all, --from and --to", variable=False),
     *(replace(bound, danger=_DANGER, preview=preview_prefix_deletion) for bound in BOUNDS),
 )
 

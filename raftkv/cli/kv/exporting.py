@@ -29,7 +29,7 @@ from raftkv.cli.files.framing import encode_export_end, encode_export_header
 from raftkv.cli.files.json_collections import encode_collection
 from raftkv.cli.files.json_pairs import encode_jsonl
 from raftkv.cli.files.records import Unwritable
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option, parse_choice
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_choice
 from raftkv.cli.interpreter.words import escape_exactly, show_word, unescape
 from raftkv.cli.kv.options import SNAPSHOT
 from raftkv.cli.output.forms import LINES, OK
@@ -337,10 +337,10 @@ EXPORT = Command(
             variable=False,
             completes="keys",
         ),
-        Option(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
-        Option(("--skip-refused",), "list and skip the keys that env or --directory can't represent", variable=False),
-        Option(("--drop-ttls",), "export keys that have a TTL as permanent keys", variable=False),
-        Option(
+        Flag(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
+        Flag(("--skip-refused",), "list and skip the keys that env or --directory can't represent", variable=False),
+        Flag(("--drop-ttls",), "export keys that have a TTL as permanent keys", variable=False),
+        Flag(
             ("--no-snapshot",),
             "read each key at its own time; this can be resumed, but may show half of a transaction",
             variable=False,

@@ -21,6 +21,7 @@ from raftkv.cli.interpreter.command_table import (
     Argument,
     Call,
     Command,
+    Flag,
     InTransaction,
     Option,
     parse_bytes,
@@ -253,10 +254,10 @@ def _resume_advice(run: Import) -> str:
 
 
 _PRUNE_SCOPES = (
-    Option(
+    Flag(
         ("--all",), "with --prune and no --prefix: delete all keys of the cluster that the source lacks", variable=False
     ),
-    Option(("--bare-prefix",), "with --prune: accept a --prefix that doesn't end with / or :", variable=False),
+    Flag(("--bare-prefix",), "with --prune: accept a --prefix that doesn't end with / or :", variable=False),
 )
 
 IMPORT: Command = Command(
@@ -265,14 +266,14 @@ IMPORT: Command = Command(
     import_file,
     (Argument("PATH", completes="files"),),
     (
-        Option(("--overwrite",), "replace keys that exist with another value or TTL", variable=False),
-        Option(
+        Flag(("--overwrite",), "replace keys that exist with another value or TTL", variable=False),
+        Flag(
             ("--atomic",),
             "write only the keys that differ, in one commit of at most 10,000 keys and 8 MiB",
             variable=False,
             forms=DIFFERENCES_OR_OK,
         ),
-        Option(
+        Flag(
             ("--prune",),
             "write only the keys that differ, and delete the others with the --prefix; prompts like Delete --prefix",
             variable=False,
@@ -281,8 +282,8 @@ IMPORT: Command = Command(
             forms=DIFFERENCES_OR_OK,
         ),
         *_PRUNE_SCOPES,
-        Option(("--yes",), "skip the confirmation prompt of --prune", variable=False),
-        Option(
+        Flag(("--yes",), "skip the confirmation prompt of --prune", variable=False),
+        Flag(
             ("--dry-run",),
             "store nothing; list the keys that would stop the import, and print the first pairs, or with --atomic or "
             "--prune the differences",

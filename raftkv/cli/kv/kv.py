@@ -7,7 +7,16 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import VALUE_FILE, Argument, Call, Command, InTransaction, Option, parse_count
+from raftkv.cli.interpreter.command_table import (
+    VALUE_FILE,
+    Argument,
+    Call,
+    Command,
+    Flag,
+    InTransaction,
+    Option,
+    parse_count,
+)
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.expiry import in_one_transaction
 from raftkv.cli.kv.key_hints import hint_if_absent
@@ -172,8 +181,8 @@ _VALUE_HELP = (
     "In scripts and the shell, an unquoted @FILE reads a file, and an unquoted @@ stands for @. Quoted text is\n"
     "literal. Quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
-_NO_ATOMIC = Option(("--no-atomic",), "read several keys one by one, not atomically", variable=False)
-_KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
+_NO_ATOMIC = Flag(("--no-atomic",), "read several keys one by one, not atomically", variable=False)
+_KEEP_TTL = Flag(("--keep-ttl",), "keep the key's existing TTL", variable=False)
 
 COMMANDS = (
     Command(
@@ -212,7 +221,7 @@ COMMANDS = (
         get,
         (_KEYS,),
         (
-            Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),
+            Flag(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),
             SNAPSHOT,
             _NO_ATOMIC,
             Option(

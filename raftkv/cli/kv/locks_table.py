@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.interpreter.command_table import VALUE_FILE, Argument, Call, Command, InTransaction, Option
+from raftkv.cli.interpreter.command_table import VALUE_FILE, Argument, Call, Command, Flag, InTransaction, Option
 from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import escape_bytes
 from raftkv.cli.output.forms import Forms, json_bytes, printable
@@ -221,7 +221,7 @@ LOCK_COMMANDS = (
             _WAIT,
             KILL_MODE,
             VALUE_FILE,
-            Option(("--observe",), "print the leader's VALUE, and then each change", variable=False, forms=_LEADERS),
+            Flag(("--observe",), "print the leader's VALUE, and then each change", variable=False, forms=_LEADERS),
         ),
         details=(
             "Works like Lock NAME -- COMMAND, and publishes VALUE, such as an address, while it is the leader.\n"

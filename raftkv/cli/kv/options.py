@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.interpreter.command_table import Call, Option, parse_bytes, parse_count
+from raftkv.cli.interpreter.command_table import Call, Flag, Option, parse_bytes, parse_count
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 KEYS_IN_FLIGHT = 64
 """The maximum number of concurrent requests of one command, and of values that it buffers."""
 
-SNAPSHOT = Option(("--snapshot",), "read from a consistent snapshot", variable=False)
+SNAPSHOT = Flag(("--snapshot",), "read from a consistent snapshot", variable=False)
 IF_VERSION = Option(
     ("--if-version",),
     "conditional write: only if the key has version N (0: only if it is absent)",

@@ -11,6 +11,7 @@ from raftkv.cli.interpreter.command_table import (
     Argument,
     Call,
     Command,
+    Flag,
     InTransaction,
     Option,
     parse_bytes,
@@ -163,13 +164,13 @@ RANGE_COMMANDS = (
                 choices=("text",),
                 forms=LINES,
             ),
-            Option(
+            Flag(
                 ("-z", "--null"),
                 "print only the keys, unescaped and NUL-terminated, for `xargs -0`",
                 variable=False,
                 forms=NUL_TERMINATED_KEYS,
             ),
-            Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
+            Flag(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
             *BOUNDS,
             Option(
                 ("--after",),
@@ -179,7 +180,7 @@ RANGE_COMMANDS = (
                 variable=False,
                 completes="keys",
             ),
-            Option(("--reverse",), "in descending key order", variable=False),
+            Flag(("--reverse",), "in descending key order", variable=False),
             SNAPSHOT,
         ),
         "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.files.json_collections import elements_in, id_text
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option, parse_count
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_count
 from raftkv.cli.output.forms import CONTENTS
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Element, Lines, Missing, Result, Summary
@@ -96,7 +96,7 @@ SHOW = Command(
             str(LIMIT_DEFAULT),
             variable=False,
         ),
-        Option(("--all",), "print all elements", variable=False),
+        Flag(("--all",), "print all elements", variable=False),
     ),
     "Works on strings, and on the hashes, lists, sets, sorted sets and streams of Redis clients. The first line is\n"
     "TYPE<TAB>LENGTH<TAB>TTL. Each element follows on a line of its own, with tabs between its parts, and escaped as\n"

@@ -22,7 +22,9 @@ from raftkv.cli.files.records import Incomplete, Record, Unavailable, Unreadable
 from raftkv.cli.files.remarks import OnRefusal, Refused, Remarks
 from raftkv.cli.files.tables import SEPARATORS
 from raftkv.cli.interpreter.command_table import (
+    AnyOption,
     Call,
+    Flag,
     Option,
     parse_bytes,
     parse_choice,
@@ -261,7 +263,7 @@ def _parse_separator(text: str) -> str:
     return found
 
 
-def _column_option(part: str) -> Option:
+def _column_option(part: str) -> AnyOption:
     text = f"the column or JSON member that holds the {part}s"
     if_empty = f"take the {part}s from the default column; omit it if that is meant"
     return Option((f"--{part}",), text, str, "NAME", variable=False, if_empty=if_empty)
@@ -282,9 +284,9 @@ FILE_OPTIONS = (
     ),
     _column_option("key"),
     _column_option("value"),
-    Option(("--record",), "store each whole row or object as JSON under its --key", variable=False),
-    Option(("--header",), "the first row of a table is a header", variable=False),
-    Option(("--no-header",), "the first row of a table is data", variable=False),
+    Flag(("--record",), "store each whole row or object as JSON under its --key", variable=False),
+    Flag(("--header",), "the first row of a table is a header", variable=False),
+    Flag(("--no-header",), "the first row of a table is data", variable=False),
     Option(
         ("--separator",), "field delimiter: comma, semicolon, tab or pipe", _parse_separator, "CHAR", variable=False
     ),
@@ -320,7 +322,7 @@ FILE_OPTIONS = (
         variable=False,
         choices=_HIDDEN,
     ),
-    Option(("--trust-end",), "treat a source as complete although nothing marks its end", variable=False),
-    Option(("--skip-refused",), "list and skip the keys that are too large or unsupported", variable=False),
+    Flag(("--trust-end",), "treat a source as complete although nothing marks its end", variable=False),
+    Flag(("--skip-refused",), "list and skip the keys that are too large or unsupported", variable=False),
 )
 """The options that say how a source is read."""

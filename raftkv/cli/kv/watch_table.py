@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_bytes
 from raftkv.cli.kv.locks_table import KILL_MODE, check_kill_mode
 from raftkv.cli.output.forms import EVENTS
 from raftkv.cli.output.results import Feed, Result
@@ -43,12 +43,12 @@ WATCH = Command(
     (Argument("PREFIX", required=False, completes="keys"),),
     (
         Option(("--key",), "watch only this key", parse_bytes, "KEY", variable=False, completes="keys"),
-        Option(("--initial",), "list the current pairs first, unless the watch resumes", variable=False),
-        Option(("--keys",), "omit the values", variable=False),
-        Option(("--progress",), "also report progress events, about every 2 seconds", variable=False),
+        Flag(("--initial",), "list the current pairs first, unless the watch resumes", variable=False),
+        Flag(("--keys",), "omit the values", variable=False),
+        Flag(("--progress",), "also report progress events, about every 2 seconds", variable=False),
         Option(("--after",), "resume after the event with this token (see -o json)", str, "TOKEN", variable=False),
         Option(("--state",), "save the token in FILE, and resume from it", _parse_file, "FILE", variable=False),
-        Option(("--keep-waiting",), "wait through outages, instead of exiting after --timeout", variable=False),
+        Flag(("--keep-waiting",), "wait through outages, instead of exiting after --timeout", variable=False),
         KILL_MODE,
     ),
     "Prints one line per event until Ctrl-C: put, ttl, delete or expire, in order per shard. `reset` means that\n"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 
 from raftkv.cli.exit_codes import ExitCode, one_line
+from raftkv.cli.interpreter.options import OptionValues
 from raftkv.protocol.group_ids import GroupId
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class Nothing(Outcome, frozen=True):
 class Previewed(Outcome, frozen=True):
     """What a preview returns to pass `options` to the call that follows it."""
 
-    options: Mapping[str, Any]
+    options: OptionValues
 
 
 class Found(Outcome, frozen=True):

@@ -246,10 +246,8 @@ async def include(interpreter: Interpreter, session: Session, call: Call) -> Res
     session.open_transaction(call.options)  # refuses a transaction that has failed
     descriptor = _open_script(call)
     try:
-        code = await interpreter.run_script(descriptor)
-    except asyncio.CancelledError:
-        session.interrupt_advice = "the rest of the file was not run"
-        raise
+        with session.on_interrupt("the rest of the file was not run"):
+            code = await interpreter.run_script(descriptor)
     finally:
         os.close(descriptor)
     if code:

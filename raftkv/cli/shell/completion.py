@@ -15,7 +15,7 @@ from typing import NamedTuple
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
-from raftkv.cli.interpreter.command_table import Argument, Command, CommandTable, Option
+from raftkv.cli.interpreter.command_table import AnyOption, Argument, Command, CommandTable
 from raftkv.cli.interpreter.words import quote_word
 from raftkv.cli.output.forms import as_typed, ranges
 from raftkv.cli.shell.known import Known
@@ -132,7 +132,7 @@ def _choices(choices: Iterable[str], word: TypedWord) -> Iterator[Candidate]:
             yield Candidate(word.start, choice)
 
 
-def _value(known: Known, option: Option, word: TypedWord) -> Iterator[Candidate]:
+def _value(known: Known, option: AnyOption, word: TypedWord) -> Iterator[Candidate]:
     """Yield the values of an option: its choices, or what its metavar stands for."""
     yield from _choices(option.choices, word)
     if option.metavar in ("FILE", "PATH", "DIR"):

@@ -38,6 +38,7 @@ from raftkv.cli.interpreter.calls import run_call, with_values
 from raftkv.cli.interpreter.command_table import Call, CommandTable, InTransaction
 from raftkv.cli.interpreter.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.interpreter.oneshot import LeaveShell, error_message, interrupted
+from raftkv.cli.interpreter.options import OUTPUT
 from raftkv.cli.interpreter.parsing import parse
 from raftkv.cli.interpreter.script import Script
 from raftkv.cli.interpreter.session import Session
@@ -392,7 +393,7 @@ class Shell:
         before = self.session.transaction
         began_s = time.perf_counter()
         if shell_command and self.session.settings.output == "table":
-            call = replace(call, options={"output": "plain", **call.options})
+            call = replace(call, options=call.options.with_value(OUTPUT, call.get(OUTPUT, "plain")))
         self.session.check_cluster = refuse_if_stopped
         result = await run_call(self.session, call)
         self._known.note_call(call)
@@ -401,7 +402,7 @@ class Shell:
         printer = self._printer.onto(sink.as_stream, self.session.settings.output)
         try:
             shown = paced(result, sink, self._known.note_keys)
-            await printer.show(shown, call.forms, call.options.get("output"))
+            await printer.show(shown, call.forms, call.get(OUTPUT))
         except (OutputClosed, BrokenPipeError):
             if type(sink) is Sink:
                 raise OutputClosed from None

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from prompt_toolkit.completion import CompleteEvent, get_common_complete_suffix
 
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.interpreter.options import NO_OPTIONS
 from raftkv.cli.shell.completion import CANDIDATES_MAX, key_prefix
 from raftkv.cli.shell.known import Known, Listing
 from raftkv.protocol.errors import RaftKVError
@@ -63,7 +64,7 @@ class TabKey:
             _complete(buffer)
 
     async def _first_names(self, prefix: bytes) -> list[bytes]:
-        return [name async for name in self._session.kv({}).ls(prefix, limit=CANDIDATES_MAX)]
+        return [name async for name in self._session.kv(NO_OPTIONS).ls(prefix, limit=CANDIDATES_MAX)]
 
 
 def _complete(buffer: Buffer) -> None:

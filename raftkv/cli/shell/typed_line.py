@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from raftkv.cli.interpreter.command_table import Argument, Command, CommandTable, Option
+from raftkv.cli.interpreter.command_table import AnyOption, Argument, Command, CommandTable
 from raftkv.cli.interpreter.parsing import looks_like_option
 from raftkv.cli.interpreter.words import split_words
 
@@ -61,7 +61,7 @@ class Role(NamedTuple):
 
     kind: str
     command: Command | None = None  # the one that the word names or belongs to; None if it is missing or unknown
-    option: Option | None = None
+    option: AnyOption | None = None
     argument: Argument | None = None
 
 
@@ -212,7 +212,7 @@ def roles_of(table: CommandTable, words: Sequence[TypedWord]) -> list[Role]:
     roles: list[Role] = []
     command: Command | None = None
     expected: list[Argument] | None = None  # arguments; None: the command itself
-    waiting: Option | None = None
+    waiting: AnyOption | None = None
     dashes = False
     for position, word in enumerate(words):
         if waiting is not None:
@@ -247,7 +247,7 @@ def _begins_command(expected: Sequence[Argument], word: TypedWord) -> bool:
     return any(argument.completes == "line" for argument in expected[: 1 if word.is_number else 2])
 
 
-def _option(known: Mapping[str, Option], text: str) -> tuple[Option | None, bool]:
+def _option(known: Mapping[str, AnyOption], text: str) -> tuple[AnyOption | None, bool]:
     """Return the option that a typed word names, or None, and whether the next word is the option's value."""
     name, equals, _ = text.partition("=")
     if name in known:

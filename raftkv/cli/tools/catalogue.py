@@ -14,7 +14,7 @@ from typing import cast
 
 import click
 
-from raftkv.cli.interpreter.command_table import Argument, Command, Option
+from raftkv.cli.interpreter.command_table import AnyOption, Argument, Command
 from raftkv.cli.interpreter.help import about_lines, program_lines
 from raftkv.cli.interpreter.programs import command_table
 from raftkv.cli.main import _COMMANDS, _root
@@ -94,7 +94,7 @@ def _table_program(program: str) -> CommandRow:
     return CommandRow(program, table.about.splitlines()[0], text, _table_options(table.options), commands)
 
 
-def _table_command(program: str, command: Command, options: tuple[Option, ...]) -> CommandRow:
+def _table_command(program: str, command: Command, options: tuple[AnyOption, ...]) -> CommandRow:
     return CommandRow(
         f"{program} {command.name.lower()}",
         command.summary,
@@ -104,7 +104,7 @@ def _table_command(program: str, command: Command, options: tuple[Option, ...]) 
     )
 
 
-def _table_options(options: tuple[Option, ...]) -> tuple[OptionRow, ...]:
+def _table_options(options: tuple[AnyOption, ...]) -> tuple[OptionRow, ...]:
     return tuple(
         OptionRow(
             option.names,

@@ -27,13 +27,14 @@ def words_of(line):
     return [Word(each.encode()) for each in shlex.split(line)]
 
 
-@pytest.mark.parametrize("program", index.INDEX)
+@pytest.mark.parametrize("program", index.INDEXES)
 def test_index_has_every_name_of_every_entry(program):
-    listed = [name for _, names in index.INDEX[program] for name in names.split()]
+    package, lines = index.INDEXES[program]
+    listed = [name for _, names in lines for name in names.split()]
     assert listed == [name for command in index.load_commands(program) for name in names_of(command)]
-    for place, _ in index.INDEX[program]:
-        module, _, attribute = place.rpartition(".")
-        found = getattr(import_module(module, index.__package__), attribute)
+    for path, _ in lines:
+        module, _, attribute = path.rpartition(".")
+        found = getattr(import_module(f"{package}.{module}"), attribute)
         assert {each.name.lower() for each in (found if isinstance(found, tuple) else [found])} <= set(listed)
 
 

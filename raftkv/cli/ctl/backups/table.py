@@ -6,7 +6,17 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
+from raftkv.cli.interpreter.command_table import (
+    AnyOption,
+    Argument,
+    Call,
+    Command,
+    Flag,
+    Option,
+    Repeatable,
+    parse_bytes,
+    parse_count,
+)
 from raftkv.cli.output.forms import Forms, OutputLines, as_typed, json_bytes, printable
 from raftkv.cli.output.results import Done, Result, size_text
 from raftkv.protocol.limits import SHARDS_MAX
@@ -90,7 +100,7 @@ async def _restore(session: Session, call: Call) -> Result:
     return await restore(session, call)
 
 
-def _rate(default: str) -> Option:
+def _rate(default: str) -> AnyOption:
     return Option(
         ("--rate",),
         "rate limit in bytes per second, such as 20M; 0 for no limit",
@@ -144,14 +154,14 @@ RESTORE = Command(
         Option(
             ("--at",), "use the newest backup that is not later than this", parse_timestamp, "TIMESTAMP", variable=False
         ),
-        Option(("--check",), "only verify the backup and summarise its contents; needs no cluster", variable=False),
-        Option(
+        Flag(("--check",), "only verify the backup and summarise its contents; needs no cluster", variable=False),
+        Flag(
             ("--dry-run",),
             "only list what would change",
             variable=False,
             forms=Forms(plain=_change_line, json=_change_object),
         ),
-        Option(
+        Repeatable(
             ("--only",),
             "restore only keys that begin with PREFIX, using ordinary writes; may be repeated",
             parse_bytes,
@@ -159,18 +169,16 @@ RESTORE = Command(
             variable=False,
             if_empty="restore all keys; write --all if that is meant",
             completes="keys",
-            many=True,
         ),
-        Option(
+        Repeatable(
             ("--key",),
             "restore exactly this key, using ordinary writes; may be repeated",
             parse_bytes,
             "KEY",
             variable=False,
             completes="keys",
-            many=True,
         ),
-        Option(("--all",), "restore all keys into a cluster that is in use, using ordinary writes", variable=False),
+        Flag(("--all",), "restore all keys into a cluster that is in use, using ordinary writes", variable=False),
         Option(
             ("--shards",),
             "restore only these shards of the backup, using ordinary writes",
@@ -187,16 +195,16 @@ RESTORE = Command(
             if_empty="remove the prefix from the restored keys; write --strip-prefix if that is meant",
             completes="keys",
         ),
-        Option(("--strip-prefix",), "with one --only: remove that prefix from the restored keys", variable=False),
-        Option(("--overwrite",), "with --only, --key, --all or --shards: overwrite existing keys", variable=False),
-        Option(
+        Flag(("--strip-prefix",), "with one --only: remove that prefix from the restored keys", variable=False),
+        Flag(("--overwrite",), "with --only, --key, --all or --shards: overwrite existing keys", variable=False),
+        Flag(
             ("--resume-ttls",),
             "give keys the TTLs that they had in the backup, even if they have expired since",
             variable=False,
         ),
-        Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
-        Option(("--only-users",), "like --users, but restore no keys", variable=False),
-        Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
+        Flag(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
+        Flag(("--only-users",), "like --users, but restore no keys", variable=False),
+        Flag(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
         _rate("0"),
     ),
     "Restores into an empty cluster with any number of groups, replicas and shards. With --only, --key, --all or\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, Handler, Option, parse_count
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, Handler, Option, parse_count
 from raftkv.cli.output.forms import Forms
 from raftkv.protocol.durations import LIFETIME_S_MAX, parse_duration
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from raftkv.cli.output.results import Result
 
 _TOPIC = "Nodes"
-_NO_WAIT = Option(("--no-wait",), "return once the request is committed", variable=False)
+_NO_WAIT = Flag(("--no-wait",), "return once the request is committed", variable=False)
 _WAITS = "Returns when done, or fails after two minutes without progress (or --timeout, if longer); the work continues."
 
 
@@ -41,7 +41,7 @@ NODE_COMMANDS = (
             Option(("--groups",), "number of shard groups", parse_count, "N", "one per three nodes", variable=False),
             Option(("--replicas",), "replicas per group: 1, 3, 5 or 7", parse_count, "N", "3", variable=False),
             Option(("--shards",), "number of shards", parse_count, "N", "32", variable=False),
-            Option(("--if-needed",), "succeed, and change nothing, if the cluster exists", variable=False),
+            Flag(("--if-needed",), "succeed, and change nothing, if the cluster exists", variable=False),
         ),
         "All nodes in --join must be running with the same --join. If they have a cluster key, use --cluster-key.\n"
         "The number of shards is permanent. A rerun resumes an interrupted Init, and is refused after a complete one.\n"
@@ -79,7 +79,7 @@ NODE_COMMANDS = (
                 danger="the number of replicas can never be lowered again",
                 preview=_handler("preview_replicas"),
             ),
-            Option(("--yes",), "skip the confirmation prompt of --replicas", variable=False),
+            Flag(("--yes",), "skip the confirmation prompt of --replicas", variable=False),
             _NO_WAIT,
         ),
         "GROUPS adds or removes groups, and migrates shards online. --replicas gives every group more replicas, also\n"
@@ -105,7 +105,7 @@ NODE_COMMANDS = (
         "move all replicas off nodes, and remove them",
         _handler("decommission"),
         (Argument("NODE", many=True, completes="nodes"),),
-        (Option(("--cancel",), "keep the node; moves in progress finish", variable=False), _NO_WAIT),
+        (Flag(("--cancel",), "keep the node; moves in progress finish", variable=False), _NO_WAIT),
         "NODE is its HOST:PORT, or its ID if two nodes have that address. Keep it running until the command returns.\n"
         f"A dead node's replicas are replaced without the repair delay. Refused if they can't be placed.\n{_WAITS}",
         ("Decommission 10.0.0.2:7000", "Decommission 10.0.0.2:7000 --cancel"),

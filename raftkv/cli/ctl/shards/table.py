@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.interpreter.command_table import Call, Command, Option, parse_choice
+from raftkv.cli.interpreter.command_table import Call, Command, Flag, Option, parse_choice
 from raftkv.cli.output.forms import Forms
 from raftkv.client.settings import parse_seconds
 
@@ -48,7 +48,7 @@ SHARDS = Command(
     _shards,
     (),
     (
-        Option(("--sizes",), "also scan for keys, bytes, and the largest hash tags and keys", variable=False),
+        Flag(("--sizes",), "also scan for keys, bytes, and the largest hash tags and keys", variable=False),
         Option(DURATION.names, DURATION.help, parse_seconds, "SECONDS", "1", variable=False),
     ),
     "Rates count the keys that are read and written. --sizes reads all data once, throttled, on a follower of each\n"

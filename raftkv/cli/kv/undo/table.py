@@ -5,7 +5,16 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
+from raftkv.cli.interpreter.command_table import (
+    AnyOption,
+    Argument,
+    Call,
+    Command,
+    Flag,
+    Option,
+    parse_bytes,
+    parse_count,
+)
 from raftkv.cli.output.differences import DIFFERENCES
 from raftkv.cli.output.forms import OK, Forms
 from raftkv.cli.output.past_changes import PAST_CHANGES
@@ -44,7 +53,7 @@ def _totals(done: Done) -> list[str]:
     return [", ".join(f"{count(number, 'key')} {verb}" for verb, number in numbers.items()) or "0 keys changed"]
 
 
-_option = partial(Option, variable=False)
+_option = partial(AnyOption, variable=False)
 _SINCE = _option(("--since",), "start of the period (inclusive)", _parse_bound, "T")
 _CONFIRMED: dict[str, Any] = {
     "danger": "these keys will be reverted",
@@ -87,7 +96,7 @@ UNDO_COMMANDS = (
                 if_empty="undo the changes of all keys; write `Undo --all` if that is meant",
                 **_CONFIRMED,
             ),
-            Option(("--all",), "like --prefix, for all keys", **_CONFIRMED),
+            Flag(("--all",), "like --prefix, for all keys", **_CONFIRMED),
             _SINCE,
             _option(
                 ("--until",), "end of the period (inclusive)", partial(_parse_bound, is_end=True), "T", default="now"

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from raftkv.cli.ctl.members import ReplicaName, change, find_group
+from raftkv.cli.interpreter.options import NO_OPTIONS
 from raftkv.cli.interpreter.session import SdkConnector, Session, Settings
 from raftkv.cli.tools.local.security import Access
 from raftkv.cli.tools.local.state import LocalProcess, LocalState
@@ -38,7 +39,7 @@ async def admit(state: LocalState, access: Access, process: LocalProcess, timeou
     """
     replica_name = replica_name_of(process)
     async with _session(state, access, timeout_s) as session:
-        client = session.controllers({})
+        client = session.controllers(NO_OPTIONS)
         group = await find_group(client, state.controllers, str(replica_name), replica_name)
         members = (await look(client, group.addresses)).members
         op = MemberOp.REPLACE if members is not None and members.at(replica_name.id) else MemberOp.ADD
@@ -55,7 +56,7 @@ async def dismiss(state: LocalState, access: Access, process: LocalProcess, time
 async def has_controller(state: LocalState, access: Access, timeout_s: float) -> bool:
     """Return whether any controller responds."""
     async with _session(state, access, timeout_s) as session:
-        return bool((await look(session.controllers({}), state.controllers)).answers)
+        return bool((await look(session.controllers(NO_OPTIONS), state.controllers)).answers)
 
 
 @asynccontextmanager
