@@ -7,8 +7,8 @@ import pytest
 
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
-from raftkv.cli.ctl.backups.table import parse_timestamp
 from raftkv.cli.interpreter.programs import main
+from raftkv.protocol.timestamps import parse_timestamp
 from tests.backup.fake_files import Files, add
 
 MADE = "2027-01-15T08:00:00Z"

@@ -1,4 +1,4 @@
-"""Parses the arguments of Join, Leave, Move, Plan and Query."""
+"""Parses the arguments of Join, Leave, Move, Plan, Query and Scale."""
 
 from __future__ import annotations
 

@@ -13,11 +13,17 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
+from raftkv.cli.ctl.events import EVENTS
 from raftkv.cli.ctl.local_admin import store
+from raftkv.cli.ctl.nodes.report import NODES
+from raftkv.cli.ctl.open_transactions import TXNS
 from raftkv.cli.ctl.redaction import redacted
+from raftkv.cli.ctl.shards.command import DURATION, SHARDS, SIZES
+from raftkv.cli.ctl.slow import LIMIT, SLOW
+from raftkv.cli.ctl.status.command import STATUS
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Call
-from raftkv.cli.interpreter.index import load_commands
+from raftkv.cli.interpreter.command_table import Argument, Call, Command
+from raftkv.cli.interpreter.options import NO_OPTIONS, TIMEOUT, OptionValues
 from raftkv.cli.interpreter.session import Session
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines
@@ -81,8 +87,8 @@ def _is_report(path: Path) -> bool:
 async def _collect(session: Session, timeout_s: float) -> dict[str, Json]:
     """Gather all parts concurrently. A command may wait for hung daemons several times, so each wait is only a step."""
     step_s, deadline_s = timeout_s / 8, asyncio.get_running_loop().time() + 0.85 * timeout_s
-    commands = {command.name.lower(): command for command in load_commands("raftkv-ctl")}
-    client, daemons = session.controllers({"timeout": step_s}), dict[str, dict[str, Any]]()
+    briefly = NO_OPTIONS.with_value(TIMEOUT, step_s)
+    client, daemons = session.controllers(briefly), dict[str, dict[str, Any]]()
 
     async def marked(work: Awaitable[Any]) -> Any:
         try:
@@ -95,8 +101,8 @@ async def _collect(session: Session, timeout_s: float) -> dict[str, Json]:
             is_normal = isinstance(error, NotLeader) or "has no nodes" in text  # a node may only redirect
             return {"reason": text} if is_normal else {"unanswered": [text]}
 
-    async def run(name: str, **options: object) -> Json:
-        call = Call(commands[name], (), {"timeout": step_s, "duration": min(1, step_s), "limit": 1_000, **options})
+    async def run(command: Command, options: OptionValues = briefly) -> Json:
+        call = Call(command, (), options)
         result, as_json = await call.command.run(session, call), call.forms.json or vars
         if not isinstance(result, Lines):
             return as_json(result)
@@ -122,8 +128,16 @@ async def _collect(session: Session, timeout_s: float) -> dict[str, Json]:
         if session.settings.cluster == "local" and (state := load(Path(local_data_dir()))):
             await asyncio.gather(*(visit(process.addr) for process in state.processes))
 
-    runs = {name: run(name) for name in ("status", "nodes", "events", "slow", "txns", "shards")}
-    runs["sizes"] = run("shards", sizes=True)
+    sampling = briefly.with_value(DURATION, min(1, step_s))
+    runs = {
+        "status": run(STATUS),
+        "nodes": run(NODES),
+        "events": run(EVENTS),
+        "slow": run(SLOW, briefly.with_value(LIMIT, 1_000)),
+        "txns": run(TXNS),
+        "shards": run(SHARDS, sampling),
+        "sizes": run(SHARDS, sampling.with_value(SIZES, True)),
+    }
     visits = map(marked, [visit_map(), visit_local(), *map(visit, session.settings.controllers)])
     parts = dict(zip(runs, await asyncio.gather(*map(marked, runs.values()), *visits), strict=False))
     former = _former_addresses([each["status"] for each in daemons.values() if "role" in each["status"]])
@@ -146,3 +160,16 @@ def _former_addresses(statuses: list[dict[str, Any]]) -> set[str]:
         for address in addresses
     }
     return listed - {address for status in statuses for address in status["members"].values()}
+
+
+REPORT = Command(
+    "Report",
+    "write a zip file to attach to a bug report",
+    write_report,
+    (Argument("FILE.zip", completes="files"),),
+    details="Collects releases, status, nodes, events, slow requests, transactions and sizes within --timeout,\n"
+    "and marks what did not respond. The file has addresses and host names, but no keys, values, secrets or user\n"
+    "names. It replaces only an earlier report. Exit code 0 if it was written, even if the cluster is down.",
+    examples=("Report report.zip", "Report report.zip --timeout 60"),
+    topic="Monitoring",
+)

@@ -11,13 +11,19 @@ from raftkv.cli.interpreter.command_table import Call, Command, Option, parse_co
 from raftkv.cli.output.forms import Forms
 from raftkv.cli.output.reports import report
 from raftkv.cli.output.results import Result, Survey, count
+from raftkv.client.admin.inspection import inspect_all
+from raftkv.client.admin.status import STATUS_TIMEOUT_S
 from raftkv.client.settings import age_text
+from raftkv.protocol.requests.inspection import InspectClients
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
     from raftkv.protocol.replies.inspection import ClientsReply
 
 HOSTS_SHOWN = 3
+
+
+LIMIT = Option(("--limit",), "list only the N connections with the most requests", parse_count, "N", variable=False)
 
 
 class Client(NamedTuple):
@@ -42,10 +48,6 @@ class Clients(Survey, frozen=True):
 
 
 async def _clients(session: Session, call: Call) -> Result:
-    from raftkv.client.admin.inspection import inspect_all
-    from raftkv.client.admin.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.requests.inspection import InspectClients
-
     timeout_s = min(session.timeout_s(call.options), STATUS_TIMEOUT_S)
     answers, gaps = await inspect_all(session.controllers(call.options), InspectClients(), timeout_s=timeout_s)
     clients: list[Client] = []
@@ -68,7 +70,7 @@ async def _clients(session: Session, call: Call) -> Result:
             for each in reply["clients"]
         ]
     clients.sort(key=lambda client: (-client.requests, client.address))
-    return Clients(clients[: call.options.get("limit")], connections, unanswered=gaps)
+    return Clients(clients[: call.get(LIMIT)], connections, unanswered=gaps)
 
 
 def _release_cell(client: Client) -> str:
@@ -102,7 +104,20 @@ def _lines(result: Clients) -> list[str]:
 
 def _object(result: Clients) -> Mapping[str, Any]:
     return {
-        "clients": [client._asdict() for client in result.clients],
+        "clients": [
+            {
+                "address": each.address,
+                "replica": each.replica,
+                "user": each.user,
+                "protocol": each.protocol,
+                "release": each.release,
+                "name": each.name,
+                "age_s": each.age_s,
+                "idle_s": each.idle_s,
+                "requests": each.requests,
+            }
+            for each in result.clients
+        ],
         "connections": result.connections,
         "unanswered": list(result.unanswered),
     }
@@ -113,7 +128,7 @@ CLIENTS = Command(
     "list the connections of clients",
     _clients,
     (),
-    (Option(("--limit",), "list only the N connections with the most requests", parse_count, "N", variable=False),),
+    (LIMIT,),
     "Lists native and Redis connections, those with the most requests first, and at most 1,000 for each daemon.\n"
     "A native client has one connection to each daemon that it uses. Connections between daemons are left out.\n"
     "Exit code 5 if the answer is partial, because a daemon did not respond.",

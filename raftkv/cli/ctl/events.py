@@ -12,13 +12,17 @@ from raftkv.cli.interpreter.command_table import Call, Command, Flag
 from raftkv.cli.output.forms import Forms, json_bytes
 from raftkv.cli.output.reports import clipped, key_cell
 from raftkv.cli.output.results import Emit, Feed, Lines, Outcome, Result
+from raftkv.client.admin.events import ClusterEvent, EventFeed
+from raftkv.client.admin.status import STATUS_TIMEOUT_S
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
-    from raftkv.client.admin.events import ClusterEvent
 
 FOLLOW_S = 0.5
 KEY_COLUMNS_MAX = 100
+
+
+FOLLOW = Flag(("-f", "--follow"), "keep printing new events until Ctrl-C", variable=False)
 
 
 class Gap(Outcome, frozen=True):
@@ -32,9 +36,6 @@ class Gap(Outcome, frozen=True):
 
 
 async def _events(session: Session, call: Call) -> Result:
-    from raftkv.client.admin.events import EventFeed
-    from raftkv.client.admin.status import STATUS_TIMEOUT_S
-
     timeout_s = session.timeout_s(call.options)
     feed = EventFeed(session.controllers(call.options), min(timeout_s, STATUS_TIMEOUT_S))
     first = await feed.poll(timeout_s)
@@ -53,7 +54,7 @@ async def _events(session: Session, call: Call) -> Result:
             await asyncio.sleep(FOLLOW_S)
             news = await feed.poll()
 
-    return Feed(follow) if call.options.get("follow") else Lines(parts())
+    return Feed(follow) if call.get(FOLLOW) else Lines(parts())
 
 
 def sentence(event: ClusterEvent) -> str:
@@ -98,7 +99,7 @@ EVENTS = Command(
     "list recent elections, migrations and repairs",
     _events,
     (),
-    (Flag(("-f", "--follow"), "keep printing new events until Ctrl-C", variable=False),),
+    (FOLLOW,),
     "Prints one event per line, oldest first: in local time on a terminal, and in UTC elsewhere. Each daemon keeps\n"
     "its latest events in memory, and writes them to its log. Keys that you may not read are hidden.\n"
     "Exit code 5 if the answer is partial, because a daemon did not respond.",

@@ -9,9 +9,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.interpreter.command_table import Call, Command, Option, parse_count
 from raftkv.cli.output.forms import Forms, json_bytes
+from raftkv.cli.output.progress import progress
 from raftkv.cli.output.reports import key_cell, report
 from raftkv.cli.output.results import Result, Survey, count
+from raftkv.client.admin.inspection import inspect_all
+from raftkv.client.admin.status import STATUS_TIMEOUT_S
 from raftkv.client.settings import parse_seconds
+from raftkv.protocol.replies.inspection import SAMPLE_MS_MAX
+from raftkv.protocol.requests.inspection import InspectHot
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
@@ -19,6 +24,19 @@ if TYPE_CHECKING:
 
 DURATION_S_DEFAULT = 3.0
 KEYS_DEFAULT = 10
+
+
+DURATION = Option(
+    ("--duration",), "how long to sample", parse_seconds, "SECONDS", f"{DURATION_S_DEFAULT:g}", variable=False
+)
+LIMIT = Option(
+    ("--limit",),
+    "list the N busiest keys, and the N with the most conflicts",
+    partial(parse_count, most=100),
+    "N",
+    str(KEYS_DEFAULT),
+    variable=False,
+)
 
 
 class KeyLoad(NamedTuple):
@@ -47,13 +65,7 @@ class HotKeys(Survey, frozen=True):
 
 
 async def _hot(session: Session, call: Call) -> Result:
-    from raftkv.cli.output.progress import progress
-    from raftkv.client.admin.inspection import inspect_all
-    from raftkv.client.admin.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.replies.inspection import SAMPLE_MS_MAX
-    from raftkv.protocol.requests.inspection import InspectHot
-
-    duration_s = call.options.get("duration", DURATION_S_DEFAULT)
+    duration_s = call.get(DURATION, DURATION_S_DEFAULT)
     duration_ms = max(1, round(1000 * duration_s))
     if duration_ms > SAMPLE_MS_MAX:
         raise UsageError(f"Hot: --duration is limited to {SAMPLE_MS_MAX // 1000} seconds")
@@ -67,7 +79,7 @@ async def _hot(session: Session, call: Call) -> Result:
     keys = _merged(replies, (await client.query()).owners)
     return HotKeys(
         duration_ms / 1000,
-        _selected(keys, call.options.get("limit", KEYS_DEFAULT)),
+        _selected(keys, call.get(LIMIT, KEYS_DEFAULT)),
         sum(reply["reads"] for reply in replies),
         sum(reply["writes"] for reply in replies),
         sum(reply["conflicts"] for reply in replies),
@@ -125,7 +137,17 @@ def _object(result: HotKeys) -> Mapping[str, Any]:
         "reads": result.reads,
         "writes": result.writes,
         "conflicts": result.conflicts,
-        "keys": [load._asdict() | {"key": None if load.key is None else json_bytes(load.key)} for load in result.keys],
+        "keys": [
+            {
+                "key": None if load.key is None else json_bytes(load.key),
+                "shard": load.shard,
+                "gid": load.gid,
+                "reads": load.reads,
+                "writes": load.writes,
+                "conflicts": load.conflicts,
+            }
+            for load in result.keys
+        ],
         "unanswered": list(result.unanswered),
     }
 
@@ -136,17 +158,8 @@ HOT = Command(
     _hot,
     (),
     (
-        Option(
-            ("--duration",), "how long to sample", parse_seconds, "SECONDS", f"{DURATION_S_DEFAULT:g}", variable=False
-        ),
-        Option(
-            ("--limit",),
-            "list the N busiest keys, and the N with the most conflicts",
-            partial(parse_count, most=100),
-            "N",
-            str(KEYS_DEFAULT),
-            variable=False,
-        ),
+        DURATION,
+        LIMIT,
     ),
     "A conflict is a request that found the key locked, or changed since it was read. Keys that you may not read\n"
     "are hidden. Exit code 5 if the answer is partial, because a daemon did not respond.",

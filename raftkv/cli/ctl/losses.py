@@ -10,16 +10,31 @@ from raftkv.cli.ctl.arguments import parse_gids
 from raftkv.cli.ctl.endangered_transactions import find_endangered, warning_lines
 from raftkv.cli.ctl.lost_rules import set_rules_again
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
+from raftkv.cli.interpreter.command_table import Call, Option
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Nothing, Result, count
 from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.cli.interpreter.command_table import Call
     from raftkv.cli.interpreter.session import Session
     from raftkv.client.admin.controllers import Controllers
     from raftkv.client.admin.losses import Forecast
+
+
+def _directory(text: str) -> str:
+    if not text or "\0" in text:
+        raise ValueError("empty or invalid directory name; is a shell variable unset?")
+    return text
+
+
+SALVAGED = Option(
+    ("--salvaged",),
+    "with --lost, first commit the transactions whose lost votes are in this backup from `raftkv salvage`",
+    _directory,
+    "DIR",
+    variable=False,
+)
 
 
 async def show_loss(session: Session, call: Call) -> Result:
@@ -29,13 +44,13 @@ async def show_loss(session: Session, call: Call) -> Result:
     return Nothing()
 
 
-async def declare_lost(session: Session, call: Call) -> tuple[int, list[int] | None]:
+async def declare_lost(session: Session, call: Call, *, skips_preview: bool) -> tuple[int, list[int] | None]:
     """Declare the groups lost. Return the latest configuration's number, and the shards that other groups take over.
 
     The shards are None if the groups were coordinators. Raises LocalFailure if the expected loss differs from the one
     that the user has seen.
     """
-    seen = None if call.options.get("yes") else session.forecast
+    seen = None if skips_preview else session.forecast
     forecast = await _forecast(session, call)
     if seen is None:
         await _report(session, call, forecast)
@@ -44,10 +59,10 @@ async def declare_lost(session: Session, call: Call) -> tuple[int, list[int] | N
             f"{call}: the expected loss has changed since it was shown; nothing was declared lost; run the command "
             "again"
         )
-    if "salvaged" in call.options and forecast.shards:
-        from raftkv.cli.ctl.salvaged_votes import commit
+    if (directory := call.get(SALVAGED)) and forecast.shards:
+        from raftkv.cli.ctl.salvaged_votes import commit  # loads the storage layer
 
-        await commit(session, call, forecast)
+        await commit(session, call, directory, forecast)
     config_num = await session.controllers(call.options).give_up_lost(forecast)
     if forecast.role == "coordinator":
         return config_num, None
@@ -69,7 +84,7 @@ async def _forecast(session: Session, call: Call) -> Forecast:
     names = [name for word in call.words for name in word.decode("utf-8", "replace").lower().split(",")]
     if not any(name.startswith("coordinator") for name in names):
         return await client.foresee_loss(parse_gids(call.words))
-    if "salvaged" in call.options:
+    if SALVAGED in call.options:
         raise UsageError("Leave: coordinators hold no votes; omit --salvaged")
     return await client.foresee_loss(await _coordinators(client, names), role="coordinator")
 
@@ -96,12 +111,12 @@ async def _coordinators(client: Controllers, names: Sequence[str]) -> list[int]:
 
 async def _report(session: Session, call: Call, forecast: Forecast) -> None:
     endangered = await find_endangered(session.controllers(call.options), forecast)
-    lines = [*lines_of(forecast, is_salvaged="salvaged" in call.options), *warning_lines(endangered, forecast)]
-    if "salvaged" in call.options and forecast.shards:
-        from raftkv.cli.ctl.salvaged_votes import preview
+    lines = [*lines_of(forecast, is_salvaged=SALVAGED in call.options), *warning_lines(endangered, forecast)]
+    if (directory := call.get(SALVAGED)) and forecast.shards:
+        from raftkv.cli.ctl.salvaged_votes import preview  # loads the storage layer
 
-        lines += await preview(session, call, forecast, endangered.voters)
-    elif "salvaged" in call.options:
+        lines += await preview(session, call, directory, forecast, endangered.voters)
+    elif SALVAGED in call.options:
         lines.append("--salvaged has no effect, because no shard restarts empty")
     elif forecast.shards and (endangered.voters or endangered.gaps):
         lines.append("to keep acknowledged commits, run `raftkv salvage` first, and add --salvaged DIR")

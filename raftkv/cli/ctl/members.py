@@ -1,4 +1,4 @@
-"""`Replace`, `Add`, `Remove` and `Lead`: membership changes and leadership transfer.
+"""Membership changes and leadership transfer, for the commands in `replicas.py` and for `raftkv local`.
 
 The group's leader executes a membership change, whose plan is stored in the Raft log. So a new leader continues it,
 interrupting the wait never undoes anything, and running the command again attaches to the change in progress.
@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.ctl.nodes.notes import warn_of_balancing
 from raftkv.cli.ctl.status.redundancy import Voter, voter, voters_of, warn_after_change
+from raftkv.cli.ctl.status.replica_health import mistake_text
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
-from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import OptionValues
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
@@ -22,7 +22,6 @@ from raftkv.cli.output.results import Done, Result, count
 from raftkv.client.admin.members import Group, Members, View, groups_of, look
 from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, UNFORMED, Poller
 from raftkv.machines.placement import failures_tolerated
-from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
 from raftkv.protocol.limits import REPLICA_MAX
 from raftkv.protocol.member_messages import MANAGED, MemberOp
@@ -61,60 +60,17 @@ def parse_replica_name(command: str, word: bytes) -> ReplicaName:
     return ReplicaName(found[1], int(found[2]))
 
 
-def parse_address(command: str, word: bytes) -> str:
-    """Return the HOST:PORT in `word`. Raises UsageError, which begins with the `command`."""
-    address = word.decode("utf-8", "replace")
-    try:
-        split_address(address)
-    except ValueError as error:
-        raise UsageError(f"{command}: {error}") from None
-    return address
+# ---- the changes
 
 
-# ---- the commands
-
-
-async def replace(session: Session, call: Call) -> Result:
-    """Replace a replica with a daemon that waits with an empty directory."""
-    target = parse_replica_name("Replace", call.words[0])
-    address = parse_address("Replace", call.words[1]) if len(call.words) > 1 else None
-    return await change(session, str(call), MemberOp.REPLACE, target, address, call.options)
-
-
-async def add(session: Session, call: Call) -> Result:
-    """Add a daemon that waits with an empty directory to its group."""
-    word, equals, address = call.words[0].partition(b"=")
-    if not equals:
-        raise UsageError(f"Add: {show_word(call.words[0])} is not GROUP/ID=HOST:PORT, such as 1/3=10.0.0.4:7100")
-    target = parse_replica_name("Add", word)
-    return await change(session, f"Add {target}", MemberOp.ADD, target, parse_address("Add", address), call.options)
-
-
-async def remove(session: Session, call: Call) -> Result:
-    """Remove a replica from its group."""
-    target = parse_replica_name("Remove", call.words[0])
-    return await change(session, str(call), MemberOp.REMOVE, target, None, call.options)
-
-
-async def lead(session: Session, call: Call) -> Result:
-    """Transfer a group's leadership to a replica."""
-    target = parse_replica_name("Lead", call.words[0])
-    try:
-        result = await _lead(session, str(call), target, call.options)
-    except Exception:
-        session.interrupt_advice = None
-        raise
-    session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
-    return result
-
-
-async def _lead(session: Session, what: str, target: ReplicaName, options: Mapping[str, Any]) -> Result:
+async def transfer_leadership(session: Session, what: str, target: ReplicaName, options: OptionValues) -> Result:
+    """Make `target` the leader of its group. Raises LocalFailure, whose message begins with `what`, the command."""
     client, timeout_s = session.controllers(options), session.timeout_s(options)
     loop = asyncio.get_running_loop()
     deadline_s, asked_s = loop.time() + timeout_s, float("-inf")
     group = await find_group(client, session.settings.controllers, what, target)
     refusal = ""
-    with progress(what, None) as show:
+    with session.on_interrupt() as advice, progress(what, None) as show:
         while True:
             view = await look(client, group.addresses)
             leader = view.leader
@@ -131,14 +87,12 @@ async def _lead(session: Session, what: str, target: ReplicaName, options: Mappi
                 reason = refusal or f"{_name_of(group, leader)} is still the leader; check the log of {target}"
                 raise LocalFailure(f"{what}: {reason}", ExitCode.UNAVAILABLE)
             if view.leader_address is not None and leader is not None and loop.time() - asked_s > TRANSFER_RETRY_S:
-                if session.interrupt_advice is None:
+                if advice.text is None:
                     note(
                         f"{session.settings.program}: transferring leadership of {group} from "
                         f"{_name_of(group, leader)} to {target}"
                     )
-                    session.interrupt_advice = (
-                        "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
-                    )
+                    advice.text = "leadership may have been transferred: `raftkv-ctl Status` shows the current leader"
                 try:
                     await client.transfer(view.leader_address, target.id)
                     asked_s = loop.time()
@@ -149,9 +103,16 @@ async def _lead(session: Session, what: str, target: ReplicaName, options: Mappi
 
 
 async def change(
-    session: Session, what: str, op: MemberOp, target: ReplicaName, address: str | None, options: Mapping[str, Any]
+    session: Session,
+    what: str,
+    op: MemberOp,
+    target: ReplicaName,
+    address: str | None,
+    options: OptionValues,
+    *,
+    waits: bool = True,
 ) -> Result:
-    """Replace, add or remove the replica `target`, and wait until the change is complete, unless --no-wait is given.
+    """Replace, add or remove the replica `target`, and if `waits`, wait until the change is complete.
 
     Raises LocalFailure, whose message begins with `what`, the command.
     """
@@ -166,11 +127,10 @@ async def change(
     if op is not MemberOp.REMOVE:
         _check_intact(what, target, view, address)
     note(f"{session.settings.program}: {_announcement(op, group, target, address, view, members)}")
-    session.interrupt_advice = (
+    with session.on_interrupt(
         "if the membership change has started, it continues automatically: `raftkv-ctl Status` shows its progress, "
         "and the same command resumes waiting"
-    )
-    try:
+    ):
         try:
             started = await client.change_members(group.role, group.gid, op, target.id, address, seen=seen)
         except BadRequest as error:
@@ -182,15 +142,11 @@ async def change(
             raise await _unanswered(client, what, group, error) from None
         voters = await _voters_after(client, op, group, target, address, view)
         await warn_after_change(client, session.settings.program, session.settings.controllers, {group: voters})
-        if not started.is_over and not options.get("no_wait"):
+        if not started.is_over and waits:
             addresses = [*view.answers, *([] if address is None else [address])]
             await _wait(
                 client, what, op, group._replace(addresses=tuple(addresses)), target, started.number, seen, timeout_s
             )
-    except Exception:
-        session.interrupt_advice = None
-        raise
-    session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
     return Done({"replica": str(target), "number": started.number})
 
 
@@ -464,11 +420,3 @@ async def _unanswered(
         "again"
     )
     return LocalFailure(text, exit_code_of(error))
-
-
-def mistake_text(address: str) -> str:
-    """Describe a daemon with an empty directory that was started with the address of a running member."""
-    return (
-        f"another daemon waits with an empty directory, and says that it is at {address}, where a member answers: "
-        "start it with its own address in --peers"
-    )

@@ -1,4 +1,7 @@
-"""`raftkv-ctl Retain`, and what other commands say about retention rules."""
+"""`raftkv-ctl Retain`, and what other commands say about retention rules.
+
+Commands of `raftkv-kv` import this module for those notices, so what only Retain needs is imported on demand.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from raftkv.cli.output.forms import OK, Forms, as_typed, json_bytes, shards_text
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, Survey, size_text
 from raftkv.protocol.durations import format_duration, parse_duration
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, TooLarge
 from raftkv.protocol.limits import RETENTION_MS_MAX, RETENTION_MS_MIN
 
 if TYPE_CHECKING:
@@ -46,8 +50,6 @@ def retain_command(session: Session, prefix: bytes, keep_s: float | None = None)
 
 async def briefly(session: Session, call: Call, read: Awaitable[T]) -> T | None:
     """Return the result of a read that a command can do without, or None if it fails or is slow."""
-    from raftkv.protocol.errors import RaftKVError
-
     try:
         async with asyncio.timeout(session.timeout_s(call.options) * TIMEOUT_SHARE):
             return await read
@@ -66,9 +68,9 @@ async def _own_rule(session: Session, call: Call) -> Retention | None:
 
 def _keep_s(call: Call) -> float | None:
     """Return the time of a call that changes a rule; None for --off."""
-    if len(call.words) != (1 if call.options.get("off") else 2):
+    if len(call.words) != (1 if call.get(OFF) else 2):
         raise UsageError("Retain takes PREFIX or --all, and TIME or --off; alone, it lists the rules")
-    if call.options.get("off"):
+    if call.get(OFF):
         return None
     if call.words[0].endswith(b"*") and not call.is_literal(0):
         raise UsageError(
@@ -86,7 +88,7 @@ def _keep_s(call: Call) -> float | None:
 async def _retain(session: Session, call: Call) -> Result:
     from raftkv.client.undo.rules import longest_times_s
 
-    if not call.words and not call.options.get("off"):
+    if not call.words and not call.get(OFF):
         rules = await session.kv(call.options).retention(database_prefix(call))
         if not rules:
             note(f"{session.settings.program}: nothing is retained; {RETAIN_HINT}")
@@ -95,7 +97,7 @@ async def _retain(session: Session, call: Call) -> Result:
         fixes = {rule.prefix: retain_command(session, rule.prefix, times_s.get(rule.prefix)) for rule in broken}
         return Rules(rules, fixes)
     keep_s, prefix, where = _keep_s(call), call.words[0], f"{session.settings.program}: {call}"
-    if keep_s is not None and not call.options.get("yes"):
+    if keep_s is not None and not call.get(YES):
         before_s = (await longest_times_s(session.kv(call.options), prefix)).get(prefix, 0.0)
         if keep_s < before_s:
             times = f"{format_duration(before_s)} to {format_duration(keep_s)}"
@@ -110,8 +112,6 @@ async def _retain(session: Session, call: Call) -> Result:
 
 
 async def _change_rule(session: Session, call: Call, keep_s: float | None) -> bool:
-    from raftkv.protocol.errors import OutcomeUnknown, TooLarge
-
     try:
         return await session.kv(call.options).retain(call.words[0], keep_s, all=not call.words[0])
     except OutcomeUnknown as error:
@@ -157,6 +157,18 @@ def _object(result: Rules) -> Mapping[str, Any]:
     return {"rules": [members(rule) for rule in result.rules]}
 
 
+ALL = Flag(("--all",), "instead of a PREFIX: the rule for all keys", variable=False, forms=OK)
+OFF = Flag(
+    ("--off",),
+    "delete the rule for PREFIX, and its old values; prompts on a terminal, otherwise requires --yes",
+    variable=False,
+    danger="its old values will be permanently deleted",
+    preview=_preview_removal,
+    forms=OK,
+)
+YES = Flag(("--yes",), "confirm --off or a shorter TIME", variable=False)
+
+
 RETAIN = Command(
     "Retain",
     "keep old values for Undo, or list the rules",
@@ -166,16 +178,9 @@ RETAIN = Command(
         Argument("TIME", required=False),
     ),
     (
-        Flag(("--all",), "instead of a PREFIX: the rule for all keys", variable=False, forms=OK),
-        Flag(
-            ("--off",),
-            "delete the rule for PREFIX, and its old values; prompts on a terminal, otherwise requires --yes",
-            variable=False,
-            danger="its old values will be permanently deleted",
-            preview=_preview_removal,
-            forms=OK,
-        ),
-        Flag(("--yes",), "confirm --off or a shorter TIME", variable=False),
+        ALL,
+        OFF,
+        YES,
     ),
     "From now on, each change of a key with the PREFIX records what it replaced, for TIME. `raftkv-kv Changes`\n"
     "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones, and needs --yes.\n"

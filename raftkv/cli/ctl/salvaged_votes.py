@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from raftkv.client.admin.losses import Forecast
 
 
-async def preview(session: Session, call: Call, forecast: Forecast, waiting: Voters) -> list[str]:
-    """Verify the backup, and describe what it has for the `waiting` transactions."""
-    async with _opened(session, call, forecast, verifies=True) as contents:
+async def preview(session: Session, call: Call, name: str, forecast: Forecast, waiting: Voters) -> list[str]:
+    """Verify the backup in the directory `name`, and describe what it has for the `waiting` transactions."""
+    async with _opened(session, call, name, forecast, verifies=True) as contents:
         found = len(approved(contents, forecast, waiting).keys() & waiting.keys())
         lacking = [shard for shard in forecast.shards if shard not in contents.shards]
         backup = f"the salvaged backup of {contents.manifest.made}"
@@ -40,9 +40,9 @@ async def preview(session: Session, call: Call, forecast: Forecast, waiting: Vot
     return lines
 
 
-async def commit(session: Session, call: Call, forecast: Forecast) -> None:
+async def commit(session: Session, call: Call, name: str, forecast: Forecast) -> None:
     """A group lists only some of its prepared transactions, so this repeats until it commits no more."""
-    async with _opened(session, call, forecast) as contents, session.own_backup_client(call.options) as client:
+    async with _opened(session, call, name, forecast) as contents, session.own_backup_client(call.options) as client:
         while True:
             waiting = (await find_endangered(client, forecast)).voters
             try:
@@ -57,8 +57,9 @@ async def commit(session: Session, call: Call, forecast: Forecast) -> None:
 
 
 @asynccontextmanager
-async def _opened(session: Session, call: Call, forecast: Forecast, verifies: bool = False) -> AsyncIterator[Contents]:
-    name = call.options["salvaged"]
+async def _opened(
+    session: Session, call: Call, name: str, forecast: Forecast, verifies: bool = False
+) -> AsyncIterator[Contents]:
     with errors_with_advice(session, call, name) as advise:
         advise("nothing was declared lost, and it is safe to run the command again")
         if problem := missing_packages("reading a backup", STORAGE_PACKAGES):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.exit_codes import one_line
@@ -10,7 +11,10 @@ from raftkv.cli.interpreter.command_table import Call, Command, Option, parse_co
 from raftkv.cli.output.forms import Forms, json_bytes
 from raftkv.cli.output.reports import key_cell, report
 from raftkv.cli.output.results import Result, Survey, count
+from raftkv.client.admin.inspection import inspect_all
+from raftkv.client.admin.status import STATUS_TIMEOUT_S
 from raftkv.client.settings import age_text
+from raftkv.protocol.requests.inspection import InspectSlow
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
@@ -30,6 +34,16 @@ _CAUSES = {
 }
 """The phases of a request."""
 _READS = "waiting for the disk, mostly to read data that isn't cached; see `raftkv manual sizing`"
+
+
+LIMIT = Option(
+    ("--limit",),
+    "list the latest N requests",
+    partial(parse_count, most=1_000),
+    "N",
+    str(REQUESTS_DEFAULT),
+    variable=False,
+)
 
 
 class Request(NamedTuple):
@@ -76,10 +90,6 @@ class SlowRequests(Survey, frozen=True):
 
 
 async def _slow(session: Session, call: Call) -> Result:
-    from raftkv.client.admin.inspection import inspect_all
-    from raftkv.client.admin.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.requests.inspection import InspectSlow
-
     timeout_s = min(session.timeout_s(call.options), STATUS_TIMEOUT_S)
     answers, gaps = await inspect_all(session.controllers(call.options), InspectSlow(), timeout_s=timeout_s)
     requests: list[Request] = []
@@ -94,7 +104,7 @@ async def _slow(session: Session, call: Call) -> Result:
             disks.append(SlowDisk(replica, answer.address, len(recent), max(times_ms), min(ages_ms) / 1000))
     requests.sort(key=lambda request: request.age_s)
     disks.sort(key=lambda disk: (-disk.writes, -disk.longest_ms))
-    return SlowRequests(requests[: call.options.get("limit", REQUESTS_DEFAULT)], len(requests), disks, unanswered=gaps)
+    return SlowRequests(requests[: call.get(LIMIT, REQUESTS_DEFAULT)], len(requests), disks, unanswered=gaps)
 
 
 def _request(replica: str, slow: SlowRequest) -> Request:
@@ -161,16 +171,34 @@ def _findings(result: SlowRequests) -> Iterator[str]:
 def _object(result: SlowRequests) -> Mapping[str, Any]:
     return {
         "requests": [
-            each._asdict() | {"key": None if each.key is None else json_bytes(each.key)} for each in result.requests
+            {
+                "replica": each.replica,
+                "age_s": each.age_s,
+                "request": each.request,
+                "has_key": each.has_key,
+                "key": None if each.key is None else json_bytes(each.key),
+                "address": each.address,
+                "user": each.user,
+                "error": each.error,
+                "total_ms": each.total_ms,
+                "phases_ms": each.phases_ms,
+                "read_ms": each.read_ms,
+            }
+            for each in result.requests
         ],
         "kept": result.kept,
-        "slow_disks": [disk._asdict() for disk in result.disks],
+        "slow_disks": [
+            {
+                "replica": disk.replica,
+                "address": disk.address,
+                "writes": disk.writes,
+                "longest_ms": disk.longest_ms,
+                "age_s": disk.age_s,
+            }
+            for disk in result.disks
+        ],
         "unanswered": list(result.unanswered),
     }
-
-
-def _parse_limit(text: str) -> int:
-    return parse_count(text, most=1_000)
 
 
 SLOW = Command(
@@ -178,7 +206,7 @@ SLOW = Command(
     "list recent slow requests, and their causes",
     _slow,
     (),
-    (Option(("--limit",), "list the latest N requests", _parse_limit, "N", str(REQUESTS_DEFAULT), variable=False),),
+    (LIMIT,),
     "Each daemon keeps its latest requests and log writes that took at least its --slow-threshold. The times are\n"
     "in ms. JSON also has each request's client and user. Keys that you may not read are hidden.\n"
     "Exit code 5 if the answer is partial, because a daemon did not respond.",

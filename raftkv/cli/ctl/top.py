@@ -1,12 +1,14 @@
-"""The command table entry of `raftkv-ctl Top`. It imports the display only when it runs, because that is slow."""
+"""`raftkv-ctl Top`. The handler imports the display, because that loads rich."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftkv.cli.ctl.status.command import cluster_health
+from raftkv.cli.ctl.status.forms import HEALTH
 from raftkv.cli.interpreter.command_table import Call, Command, Option
+from raftkv.cli.interpreter.options import OUTPUT
 from raftkv.cli.output.forms import TEXT, Forms
-from raftkv.cli.output.health_forms import HEALTH
 from raftkv.client.settings import parse_seconds
 
 if TYPE_CHECKING:
@@ -14,16 +16,18 @@ if TYPE_CHECKING:
     from raftkv.cli.output.results import Result
 
 
+INTERVAL = Option(("--interval",), "polling interval", parse_seconds, "SECONDS", "1", variable=False)
+
+
 async def _top(session: Session, call: Call) -> Result:
-    from raftkv.cli.ctl.status.command import cluster_health
     from raftkv.cli.tools.top.screen import monitor
     from raftkv.cli.tools.top.view import View
 
-    output = call.options.get("output") or session.settings.output
+    output = call.get(OUTPUT) or session.settings.output
     client, controllers = session.controllers(call.options), session.settings.controllers
     if output == "json":
         return await cluster_health(client, controllers, session.timeout_s(call.options))
-    view = View(interval_s=call.options.get("interval", 1.0), is_terminal=output == "table")
+    view = View(interval_s=call.get(INTERVAL, 1.0), is_terminal=output == "table")
     return await monitor(client, controllers, session.timeout_s(call.options), view)
 
 
@@ -32,7 +36,7 @@ TOP = Command(
     "monitor the cluster until you press q",
     _top,
     (),
-    (Option(("--interval",), "polling interval", parse_seconds, "SECONDS", "1", variable=False),),
+    (INTERVAL,),
     "The same as `raftkv top`. In a pipe, or with `-o plain`, it prints once; exit code 5 if anything is unhealthy.\n"
     "`-o json` prints the object of Status.",
     ("Top", "Top --interval 5"),

@@ -1,19 +1,21 @@
-"""Implements Users, Secret, Allow, Deny and Auth of `raftkv-ctl`. No secret may reach a note or an error."""
+"""`raftkv-ctl Users`, `Secret`, `Allow`, `Deny` and `Auth`. No secret may reach a note or an error."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+from msgspec import Struct
 
 from raftkv.cli.ctl import local_admin
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Call, parse_choice
+from raftkv.cli.interpreter.command_table import DATABASE, Argument, Call, Command, Flag, parse_choice
 from raftkv.cli.interpreter.databases import check_in_database_0, database_prefix
-from raftkv.cli.output.forms import as_typed
+from raftkv.cli.output.forms import Forms, as_typed, json_bytes, table
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Done, DoneSoFar, GrantRow, Result, UserList, UserRow
+from raftkv.cli.output.results import Done, DoneSoFar, Outcome, Result, count
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.users import Grant, UserChange, commit_secret, standing
 from raftkv.protocol.credentials import SECRET_PREFIX
@@ -53,6 +55,45 @@ NOT_ENFORCED = {
 }
 
 
+MODES = ("off", "trial", "on")
+
+
+KEEP_OLD = Flag(("--keep-old",), "keep the current credential valid too", variable=False)
+DROP_OLD = Flag(("--drop-old",), "only revoke the older of the user's two credentials", variable=False)
+CERTIFICATE = Flag(
+    ("--certificate",),
+    "instead of a secret, accept a client certificate with the common name NAME",
+    variable=False,
+)
+ALL = Flag(("--all",), "remove the user, with its secrets and permissions", variable=False)
+WAIT = Flag(("--wait",), "wait until all replicas have the current user table", variable=False)
+
+
+class GrantRow(Struct, frozen=True):
+    """Permissions on a prefix. If `database` is given, the prefix is within that database of the Redis port."""
+
+    permissions: Sequence[str]
+    prefix: bytes
+    database: int | None = None
+
+
+class UserRow(Struct, frozen=True):
+    """One user: how many secrets it has, whether a client certificate logs it in, and its grants."""
+
+    name: str
+    secrets: int
+    certificate: bool
+    grants: Sequence[GrantRow]
+
+
+class UserList(Outcome, frozen=True):
+    """What Users returns: the authentication mode, the number of the user table, and the users."""
+
+    mode: str
+    table: int
+    users: Sequence[UserRow]
+
+
 async def users(session: Session, call: Call) -> Result:
     """Return all users, or one."""
     name = _name(call) if call.words else None
@@ -70,7 +111,7 @@ async def users(session: Session, call: Call) -> Result:
 async def secret(session: Session, call: Call) -> Result:
     """Give a user a new credential, or drop its older one."""
     name, client = _name(call), session.controllers(call.options)
-    keep_old, drop_old, certificate = (bool(call.options.get(key)) for key in ("keep_old", "drop_old", "certificate"))
+    keep_old, drop_old, certificate = call.get(KEEP_OLD), call.get(DROP_OLD), call.get(CERTIFICATE)
     if drop_old and (keep_old or certificate):
         raise UsageError("Secret: --drop-old can't be combined with --keep-old or --certificate")
     if drop_old:
@@ -123,15 +164,15 @@ async def allow(session: Session, call: Call) -> Result:
 async def deny(session: Session, call: Call) -> Result:
     """Revoke permissions, or with --all remove the user."""
     name, client = _name(call), session.controllers(call.options)
-    if call.options.get("all") and (len(call.words) > 1 or "db" in call.options):
+    if call.get(ALL) and (len(call.words) > 1 or DATABASE in call.options):
         raise UsageError("Deny: --all removes the user, and takes no permissions, prefix or --db")
-    if not call.options.get("all") and len(call.words) == 1:
+    if not call.get(ALL) and len(call.words) == 1:
         raise UsageError("Deny: specify the permissions to revoke, such as read,write, or --all to remove the user")
-    bits, prefix = (ADMIN, b"") if call.options.get("all") else _grant(call)
+    bits, prefix = (ADMIN, b"") if call.get(ALL) else _grant(call)
     if bits & ADMIN:
         _protect_local_admin(session, call, name)
     mode = await _mode(client)
-    if call.options.get("all"):
+    if call.get(ALL):
         with _advising(session, call, MAY_BE_REMOVED):
             change = await client.remove_user(name)
     else:
@@ -151,7 +192,7 @@ async def deny(session: Session, call: Call) -> Result:
 
 async def auth(session: Session, call: Call) -> Result:
     """Set the authentication mode, or return it."""
-    client, waits = session.controllers(call.options), call.options.get("wait")
+    client, waits = session.controllers(call.options), call.get(WAIT)
     if not call.words:
         mode = await _mode(client)
         fields = {"table": (await client.confirm_users()).table} if waits else {}
@@ -184,7 +225,7 @@ def _name(call: Call) -> str:
 
 def _grant(call: Call) -> tuple[int, bytes]:
     """Return the permissions that an Allow or Deny names, and the prefix as it is stored. Raises UsageError."""
-    command, database = call.command.name, call.options.get("db")
+    command, database = call.command.name, call.get(DATABASE)
     prefix = call.words[2] if len(call.words) > 2 else b""
     names = [name.strip() for name in call.words[1].decode("utf-8", "replace").split(",")]
     if any(SECRET_PREFIX.encode() in word and len(word) > 64 for word in call.words[1:]):
@@ -229,15 +270,11 @@ async def _mode(client: Controllers) -> Mode:
 @contextmanager
 def _advising(session: Session, call: Call, advice: str) -> Iterator[None]:
     """End the message with `advice` if the block is interrupted by Ctrl-C, or its outcome is unknown."""
-    session.interrupt_advice = advice
     try:
-        yield
-    except Exception as error:
-        session.interrupt_advice = None
-        if not isinstance(error, OutcomeUnknown):
-            raise
+        with session.on_interrupt(advice):
+            yield
+    except OutcomeUnknown as error:
         raise LocalFailure(f"{call}: outcome unknown: {error.request}; {advice}", ExitCode.OUTCOME_UNKNOWN) from None
-    session.interrupt_advice = None  # not reached after Ctrl-C (CancelledError), whose message needs it
 
 
 def _done(session: Session, call: Call, change: UserChange, **fields: str) -> Done:
@@ -273,3 +310,132 @@ def _note(session: Session, call: Call, text: str) -> None:
 
 def _names(bits: int) -> str:
     return ",".join(names_of(bits))
+
+
+# ---- output
+
+
+def _rows(result: UserList) -> Iterator[tuple[str, str, str, str]]:
+    """Yield a row for each grant. Names and prefixes are quoted as the shell of raftkv-ctl reads them."""
+    for user in result.users:
+        name = as_typed(user.name.encode())
+        credentials = ",".join(["secret"] * user.secrets + ["certificate"] * user.certificate)
+        if not user.grants:
+            yield name, credentials, "-", "-"
+        for grant in user.grants:
+            database = "" if grant.database is None else f" --db {grant.database}"
+            yield name, credentials, ",".join(grant.permissions), as_typed(grant.prefix) + database
+
+
+def _user_table(result: UserList) -> list[str]:
+    rows = [(*cells, '"" (cluster-wide)' if prefix == '""' else prefix) for *cells, prefix in _rows(result)]
+    lines = [*table(["USER", "CREDENTIALS", "PERMISSIONS", "PREFIX"], rows), ""] if rows else []
+    return [*lines, f"{count(len(result.users), 'user')}; authentication: {result.mode}"]
+
+
+def _users_object(result: UserList) -> Mapping[str, Any]:
+    users = [
+        {
+            "name": user.name,
+            "secrets": user.secrets,
+            "certificate": user.certificate,
+            "grants": [
+                {"permissions": list(grant.permissions), "prefix": json_bytes(grant.prefix), "db": grant.database}
+                for grant in user.grants
+            ],
+        }
+        for user in result.users
+    ]
+    return {"mode": result.mode, "table": result.table, "users": users}
+
+
+def _field_or_ok(name: str, unless: str = "") -> Forms:
+    """Return the formats that print only the field `name`; OK if the result lacks it, or has the field `unless`."""
+    return Forms(
+        plain=lambda done: ["OK" if unless in done.fields else done.fields.get(name, "OK")],
+        json=lambda done: {"ok": True, **done.fields},
+    )
+
+
+# ---- the command table
+
+_NAME = Argument("NAME", completes="users")
+_PREFIX = Argument("PREFIX", required=False, if_empty="cover all keys; omit it if that is meant")
+_TOPIC = "Users"
+_REVOKES = (
+    "A revocation closes the user's connections, and waits until every replica has applied it. Exit code 3 names the\n"
+    "replicas that have not within --timeout; `Auth --wait` waits for them again."
+)
+
+USERS = Command(
+    "Users",
+    "list users and their permissions",
+    users,
+    (Argument("NAME", required=False, completes="users"),),
+    details="Prints one row per prefix. Secrets can't be shown: the cluster stores only their hashes.",
+    examples=("Users", "Users app -o json"),
+    forms=Forms(plain=lambda result: map("\t".join, _rows(result)), json=_users_object, table=_user_table),
+    topic=_TOPIC,
+)
+
+SECRET = Command(
+    "Secret",
+    "create a user, or replace its secret",
+    secret,
+    (_NAME,),
+    (
+        KEEP_OLD,
+        DROP_OLD,
+        CERTIFICATE,
+    ),
+    "Prints only the new secret, which can't be shown again. A new user has no permissions.\n"
+    "To rotate a secret without downtime, use --keep-old, give the clients the new secret, then use --drop-old.\n"
+    "Without --keep-old, the user's other credentials are revoked.\n" + _REVOKES,
+    ("Secret app", "Secret app --keep-old", "Secret app --drop-old", "Secret web --certificate"),
+    writes=True,
+    forms=_field_or_ok("secret"),
+    topic=_TOPIC,
+)
+
+ALLOW = Command(
+    "Allow",
+    "grant permissions to a user",
+    allow,
+    (_NAME, Argument("PERMISSION,…", completes="permissions"), _PREFIX),
+    (DATABASE,),
+    "By prefix: read, write (includes read), and channel (Pub/Sub).\n"
+    "Cluster-wide: script (Lua), monitor (Status, Txns), backup (includes monitor), and admin (everything).\n"
+    "PREFIX is literal, not a pattern. Without it, the grant covers all keys of all databases, or all channels.",
+    ("Allow app read,write app:", "Allow cache write --db 3", "Allow ops admin"),
+    writes=True,
+    topic=_TOPIC,
+)
+
+DENY = Command(
+    "Deny",
+    "revoke permissions, or remove a user",
+    deny,
+    (_NAME, Argument("PERMISSION,…", required=False, completes="permissions"), _PREFIX),
+    (DATABASE, ALL),
+    "Revokes the grants on PREFIX and on all longer prefixes; without PREFIX, on all prefixes. It is refused if\n"
+    "another grant would still give the permission, or if no admin would remain.\n" + _REVOKES,
+    ("Deny app write app:", "Deny app script", "Deny app --all"),
+    writes=True,
+    topic=_TOPIC,
+)
+
+AUTH = Command(
+    "Auth",
+    "show or set the authentication mode",
+    auth,
+    (Argument("|".join(MODES), required=False, choices=MODES),),
+    (WAIT,),
+    "off: permissions are not checked.\n"
+    "trial: a request that lacks a permission is written to the audit log, and executed.\n"
+    "on: such a request is refused. All daemons must be running with the cluster key, a user must be an admin,\n"
+    "and this command must be run as an admin or with the cluster key.",
+    ("Auth", "Auth trial", "Auth on", "Auth --wait"),
+    writes=True,
+    forms=_field_or_ok("mode", unless="changed"),
+    topic=_TOPIC,
+)

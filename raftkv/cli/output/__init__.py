@@ -2,12 +2,10 @@
 
 results             the result types of commands
 forms               formats a result as plain text, JSON or a table
-health_forms        the same for Status and Upgrade --dry-run
 differences         the same for Diff
 past_changes        the same for Changes
 json_values         indents and colours JSON values
 reports             tables that fit a window, with sentences below them
-migration_progress  the bytes, rate and time left of migrations
 printers            writes results to standard output, and notices and errors to standard error
 backpressure        waits for the reader of standard output without blocking the event loop
 folding             wraps lines to the terminal width

@@ -16,21 +16,7 @@ from msgspec import Struct
 
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.interpreter.words import escape_bytes, escape_exactly, quote_word
-from raftkv.cli.output.results import (
-    Configuration,
-    Done,
-    Element,
-    Existence,
-    Found,
-    HeldLocks,
-    Lifetime,
-    Missing,
-    Reassignment,
-    Summary,
-    Transactions,
-    WatchEvent,
-    count,
-)
+from raftkv.cli.output.results import Done, Element, Existence, Found, Lifetime, Missing, Summary, WatchEvent, count
 
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
@@ -141,7 +127,7 @@ def as_typed(data: bytes) -> str:
     return f'"{"".join(inside)}"'
 
 
-def _cell(data: bytes, line_end: str = "\\n") -> str:
+def cell(data: bytes, line_end: str = "\\n") -> str:
     """Return bytes as a table cell, truncated if they are long. The other output formats never truncate."""
     text = line_end.join(map(printable, data[:CELL_CHARS_MAX].split(b"\n")))
     if len(data) <= CELL_CHARS_MAX and len(text) <= CELL_CHARS_MAX:
@@ -237,7 +223,7 @@ def _fit_key_column(rows: Sequence[PairRow], columns: int) -> None:
 
 def _pair_row(key: bytes, value: bytes | None) -> PairRow:
     """Return a key and its value as a row. A line end in the value is an arrow: `\\n` could be two characters of it."""
-    return PairRow((_cell(key), "(nil)" if value is None else _cell(value, LINE_END)), (KEY_COLUMNS, 0))
+    return PairRow((cell(key), "(nil)" if value is None else cell(value, LINE_END)), (KEY_COLUMNS, 0))
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> list[Row]:
@@ -459,10 +445,10 @@ def _contents_rows(
     if "fields" in part:
         return [first.decode(), *(_pair_row(b"  " + field, value) for field, value in part["fields"])]
     if "index" in part:
-        return [f"{first.decode():>4}  {_cell(rest[0], LINE_END)}"]
+        return [f"{first.decode():>4}  {cell(rest[0], LINE_END)}"]
     if rest:
         return [_pair_row(first, rest[0])]
-    return value_lines(first) if "value" in part else [_cell(first, LINE_END)]
+    return value_lines(first) if "value" in part else [cell(first, LINE_END)]
 
 
 CONTENTS = Forms(
@@ -508,137 +494,3 @@ def _event_row(event: WatchEvent) -> list[str]:
 
 EVENTS = Forms(plain=_event_line, json=_event_object, table=_event_row)
 """How Watch prints one event: always as one line."""
-
-
-# ---- the shard map
-
-
-def _configuration_object(result: Configuration) -> Mapping[str, Any]:
-    shown = result.shard_map
-    groups = {str(gid): list(shown.groups[gid]) for gid in sorted(shown.groups)}
-    return {"num": shown.num, "shards": list(shown.owners), "groups": groups}
-
-
-def _configuration_table(result: Configuration) -> list[str]:
-    """Return a configuration of the shard map as a table, with a row for each group."""
-    shown = result.shard_map
-    rows = [
-        [str(gid), ranges(shown.shards_of(gid)) or "-", " ".join(shown.groups[gid])] for gid in sorted(shown.groups)
-    ]
-    if not rows:
-        return [f"Configuration {shown.num}: no groups, {shown.shards} shards without an owner"]
-    return [f"Configuration {shown.num}", *table(["GROUP", "SHARDS", "ADDRESSES"], rows)]
-
-
-CONFIGURATION = Forms(
-    plain=lambda result: [f"Config #{result.shard_map.num}: {result.shard_map}"],
-    json=_configuration_object,
-    table=_configuration_table,
-)
-
-
-def _reassignment_lines(done: Done) -> list[str]:
-    if not isinstance(done, Reassignment):
-        return ["OK"]
-    routes: dict[tuple[int, int], list[int]] = {}
-    for shard, old, new in done.moves:
-        routes.setdefault((old, new), []).append(shard)
-    lines = ["OK"]
-    for (old, new), shards in sorted(routes.items()):
-        verb = "moved" if done.is_migrated and old and new else "reassigned" if old else "assigned"
-        source, target = f" from group {old}" if old else "", f"group {new}" if new else "no group"
-        lines.append(Paragraph(f"{verb} {shards_text(shards)}{source} to {target}"))
-    return lines if routes else ["OK", "no shard moved"]
-
-
-REASSIGNMENT = Forms(plain=OK.plain, json=OK.json, terminal=_reassignment_lines)
-"""How Join, Leave and Move report their result."""
-
-MOVES = Forms(
-    plain=lambda result: ["\t".join(map(str, move)) for move in result.moves],
-    json=lambda result: {"moves": [{"shard": shard, "from": old, "to": new} for shard, old, new in result.moves]},
-    table=lambda result: table(["SHARD", "FROM", "TO"], [[str(number) for number in move] for move in result.moves]),
-)
-
-
-# ---- Txns
-
-
-def _transactions_object(result: Transactions) -> Mapping[str, Any]:
-    return {
-        "transactions": [
-            {
-                "txid": txn.txid,
-                "state": txn.state,
-                "coordinator": txn.coordinator,
-                "shards": list(txn.shards),
-                "age_s": txn.age_s,
-                "client": txn.client,
-            }
-            for txn in result.transactions
-        ],
-        "locks": [
-            {
-                "txid": lock.txid,
-                "gid": lock.gid,
-                "shard": lock.shard,
-                "kind": lock.kind,
-                "keys": [json_bytes(key) for key in lock.keys],
-                "age_s": lock.age_s,
-                "client": lock.client,
-            }
-            for lock in result.locks
-        ],
-        "unlisted": [],  # scripts may read this field
-        "unanswered": list(result.unanswered),
-    }
-
-
-def _keys_cell(lock: HeldLocks) -> str:
-    return " ".join(map(_cell, lock.keys)) if lock.txid else "-"
-
-
-def _client_lines(result: Transactions) -> list[str]:
-    """Return a table of the known clients, for a terminal. The other tables have no room for more columns."""
-    known = [(each.txid, each.client) for rows in (result.transactions, result.locks) for each in rows if each.client]
-    rows = dict.fromkeys(
-        (txid or "-", one_line(client["address"] or f"via {client['via']}"), one_line(client["user"]) or "-")
-        for txid, client in known
-    )
-    return [*table(["TXID", "CLIENT", "USER"], rows), ""] if rows else []
-
-
-def _transaction_lines(result: Transactions, is_terminal: bool = False) -> list[str]:
-    """Return the open transactions and locks as lines, for the plain and table formats.
-
-    Keys come last in a line, because they may hold spaces.
-    """
-    lines: list[str] = []
-    if result.transactions:
-        rows = [
-            [txn.txid or "-", txn.state, str(txn.coordinator), ranges(txn.shards), f"{txn.age_s:.0f}"]
-            for txn in result.transactions
-        ]
-        lines += [*table(["TXID", "STATE", "COORDINATOR", "SHARDS", "SECONDS"], rows), ""]
-    if result.locks:
-        rows = [
-            [lock.txid or "-", str(lock.gid), str(lock.shard), lock.kind, f"{lock.age_s:.0f}", _keys_cell(lock)]
-            for lock in result.locks
-        ]
-        lines += [*table(["TXID", "GROUP", "SHARD", "LOCKS", "SECONDS", "KEYS"], rows), ""]
-    lines += _client_lines(result) if is_terminal else []
-    if not all(txn.txid for txn in result.transactions) or not all(lock.txid for lock in result.locks):
-        lines.append("transaction IDs and keys are shown only to admins")
-    lines += [f"UNKNOWN: no leader of {name} answers" for name in result.unanswered]
-    if not result.unanswered:
-        holders = {lock.txid for lock in result.locks}
-        number = count(len(result.transactions), "open transaction")
-        shards = {lock.shard for lock in result.locks}
-        locked = count(len(shards), "shard") if "" in holders else count(len(holders), "transaction")
-        lines.append(f"{number} over several groups; {locked} with locks")
-    return lines
-
-
-TRANSACTIONS = Forms(
-    plain=_transaction_lines, json=_transactions_object, terminal=lambda txns: _transaction_lines(txns, True)
-)

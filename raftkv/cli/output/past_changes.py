@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.files.dialects import readable
-from raftkv.cli.output.forms import KEY_COLUMNS, LINE_END, Forms, PairRow, _cell, json_bytes
+from raftkv.cli.output.forms import KEY_COLUMNS, LINE_END, Forms, PairRow, cell, json_bytes
 
 if TYPE_CHECKING:
     from raftkv.client.undo.changes import PastChange
@@ -34,8 +34,8 @@ def _line(change: PastChange) -> list[bytes]:
 def _row(change: PastChange) -> list[str]:
     start = f"{_time(change)}  {change.kind:<6}  "
     old = " ".join(filter(None, ("was", f"v{change.old_version}" if change.old_version else "", _remark(change))))
-    value = "" if change.old_value is None else f": {_cell(change.old_value, LINE_END)}"
-    return [PairRow((start + _cell(change.key), old + value), (len(start) + KEY_COLUMNS, 0))]
+    value = "" if change.old_value is None else f": {cell(change.old_value, LINE_END)}"
+    return [PairRow((start + cell(change.key), old + value), (len(start) + KEY_COLUMNS, 0))]
 
 
 def _object(change: PastChange) -> Mapping[str, Any]:

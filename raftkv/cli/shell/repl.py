@@ -32,7 +32,9 @@ from prompt_toolkit.output import ColorDepth, Output, create_output
 from prompt_toolkit.utils import is_dumb_terminal
 
 from raftkv.cli.ctl.nodes.report import NodeReport
+from raftkv.cli.ctl.query import Configuration
 from raftkv.cli.ctl.retain import RETAIN_HINT
+from raftkv.cli.ctl.users import UserList
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.interpreter.calls import run_call, with_values
 from raftkv.cli.interpreter.command_table import Call, CommandTable, InTransaction
@@ -45,7 +47,7 @@ from raftkv.cli.interpreter.session import Session
 from raftkv.cli.interpreter.words import WordError, split_words
 from raftkv.cli.kv.transaction import may_begin
 from raftkv.cli.output.printers import OutputClosed, Printer, note
-from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
+from raftkv.cli.output.results import Done, DoneSoFar, Feed, Found, Result
 from raftkv.cli.shell.backslash import CONNECT, is_own, with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
 from raftkv.cli.shell.highlighting import STYLE, LineLexer

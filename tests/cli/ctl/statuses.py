@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftkv.cli.ctl.status.command import cluster_health
-from raftkv.cli.output.results import ClusterHealth
+from raftkv.cli.ctl.status.health import ClusterHealth
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.cluster_versions import PRESENT
 from tests.cli.fakes import FakeControllers

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from raftkv.cli.ctl.shards.migration_display import SOURCES_POLL_S_MAX, Estimates, Frame, Tracker
 from raftkv.cli.ctl.status.command import cluster_health
-from raftkv.cli.output.results import MoveHealth
+from raftkv.cli.ctl.status.health import MoveHealth
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.ctl.fake_migrations import AFTER, GROUPS, Moving, leader, moving
 

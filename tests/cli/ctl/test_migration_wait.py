@@ -127,7 +127,7 @@ def waiting_shell() -> Shell:
 
 async def until_it_waits(shell: Shell) -> None:
     async with asyncio.timeout(HANG_S):
-        while shell.session.config_made is None:
+        while shell.session.take_interrupt_advice() is None:
             await asyncio.sleep(0)
 
 
@@ -200,19 +200,19 @@ def test_move_to_the_current_owner_reports_no_new_configuration() -> None:
         assert str(caught.value).startswith(
             "Move 2: shard 2 already belongs to group 2, but 1 shard of 1 has not migrated"
         )
-        assert shell.session.config_made is None
+        assert shell.session.take_interrupt_advice() is None
 
 
 def test_finished_wait_clears_the_configuration_from_the_session() -> None:
     shell = waiting_shell()
     with pytest.raises(LocalFailure):
         run(shell, "move 2 2 --timeout 50ms")
-    assert shell.session.config_made is None
+    assert shell.session.take_interrupt_advice() is None
     shell = Shell("raftkv-ctl")
     shell.fakes.controllers_client = Moving(leader(2, [2, 3]))
     shell.fakes.controllers_client.shard_map = BEFORE
     assert run(shell, "move 2 2")[0] is ExitCode.DONE
-    assert shell.session.config_made is None
+    assert shell.session.take_interrupt_advice() is None
 
 
 def test_controller_outage_during_the_wait_reports_the_committed_configuration() -> None:

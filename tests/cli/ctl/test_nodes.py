@@ -13,7 +13,7 @@ import msgpack
 import pytest
 from rich.console import Console
 
-from raftkv.cli.ctl.nodes import commands
+from raftkv.cli.ctl.nodes import waiting
 from raftkv.cli.ctl.nodes.report import NodeReport
 from raftkv.cli.ctl.status.command import cluster_health
 from raftkv.cli.ctl.status.notices import disks_of
@@ -113,7 +113,7 @@ class NodeCluster(World):
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> NodeCluster:
     monkeypatch.setattr(sdk, "_ask_leader", NodeCluster.ask_leader)
-    monkeypatch.setattr(commands, "POLL_S", 0)
+    monkeypatch.setattr(waiting, "POLL_S", 0)
     return NodeCluster()
 
 
@@ -219,20 +219,20 @@ def test_decommission_waits_until_the_node_is_gone(fake: NodeCluster, capsys: py
 
 
 def test_stalled_wait_says_what_it_is_waiting_for(fake: NodeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "POLL_S", 10)
+    monkeypatch.setattr(waiting, "POLL_S", 10)
     fake.overviews, shell = [scaled(2, is_done=False)], shell_on(fake)
     call = parse(shell.table, split_words(b"scale 2"), environment={}).call()
     with pytest.raises(LocalFailure, match="no progress for 120 s: group 2 is forming; the work continues") as failure:
         run_virtual(execute(shell.session, shell.printer, call))
     assert failure.value.exit_code == ExitCode.UNAVAILABLE
-    assert shell.session.interrupt_advice is None
+    assert shell.session.take_interrupt_advice() is None
 
 
-@pytest.mark.parametrize(("hangs", "advice"), [(True, commands.UNKNOWN), (False, commands.CONTINUES)])
+@pytest.mark.parametrize(("hangs", "advice"), [(True, waiting.UNKNOWN), (False, waiting.CONTINUES)])
 def test_interrupt_never_claims_that_nothing_was_changed(
     fake: NodeCluster, monkeypatch: pytest.MonkeyPatch, hangs: bool, advice: str
 ) -> None:
-    monkeypatch.setattr(commands, "POLL_S", 1)
+    monkeypatch.setattr(waiting, "POLL_S", 1)
     fake.overviews, fake.hangs, shell = [scaled(2, is_done=False)], hangs, shell_on(fake)
     call = parse(shell.table, split_words(b"scale 2"), environment={}).call()
     with pytest.raises(TimeoutError):

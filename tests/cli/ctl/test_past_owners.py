@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.cli.ctl.status.command import cluster_health
-from raftkv.cli.output.results import ClusterHealth
+from raftkv.cli.ctl.status.health import ClusterHealth
 from raftkv.client.admin.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import NoSuchConfig

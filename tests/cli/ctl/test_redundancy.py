@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.cli.ctl.join_check import imbalance_of
+from raftkv.cli.ctl.status.forms import HEALTH
+from raftkv.cli.ctl.status.health import ClusterHealth, ReplicaHealth
 from raftkv.cli.ctl.status.redundancy import NO_GROUP_JOINED, Voter, redundancy_warnings
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.output.health_forms import HEALTH
-from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
 from raftkv.client.admin.members import Group
 from raftkv.machines.controller.balance import rebalance
 from raftkv.machines.shard_map import ShardMap

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.cli.ctl.shards.command import SHARDS
 from raftkv.cli.ctl.shards.report import ShardReport, ShardRow, size_causes
-from raftkv.cli.ctl.shards.table import SHARDS
 from raftkv.cli.output.forms import width_of
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.inspection import inspect

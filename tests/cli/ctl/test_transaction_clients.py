@@ -7,8 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.cli.output.forms import TRANSACTIONS
-from raftkv.cli.output.results import HeldLocks, Transactions
+from raftkv.cli.ctl.open_transactions import TRANSACTIONS, HeldLocks, Transactions
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.transactions import requests as transactions
 from tests.cli.secured import CONTROLLERS, WITH_KEY, Simulated, command

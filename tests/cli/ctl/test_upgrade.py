@@ -9,13 +9,11 @@ from typing import Any
 import pytest
 
 from raftkv.cli.ctl.status.command import cluster_health
-from raftkv.cli.ctl.upgrade import consequences
+from raftkv.cli.ctl.upgrade import RELEASES, ClusterReleases, consequences
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.interpreter.oneshot import interrupted
 from raftkv.cli.interpreter.parsing import parse
 from raftkv.cli.interpreter.words import split_words
-from raftkv.cli.output.health_forms import RELEASES
-from raftkv.cli.output.results import ClusterReleases
 from raftkv.client.admin.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.cluster_versions import PRESENT

@@ -14,36 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from raftkv.cli.ctl.query import CONFIGURATION, Configuration
+from raftkv.cli.ctl.status.forms import HEALTH
+from raftkv.cli.ctl.status.health import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.output.forms import (
-    CONFIGURATION,
-    LINES,
-    OK,
-    PAIRS,
-    TEXT,
-    VALUE,
-    Forms,
-    json_bytes,
-    printable,
-    ranges,
-    table,
-)
-from raftkv.cli.output.health_forms import HEALTH
+from raftkv.cli.output.forms import LINES, OK, PAIRS, TEXT, VALUE, Forms, json_bytes, printable, ranges, table
 from raftkv.cli.output.printers import OutputClosed, Printer, note
-from raftkv.cli.output.results import (
-    ClusterHealth,
-    Configuration,
-    Done,
-    Found,
-    Lines,
-    Missing,
-    MoveHealth,
-    Pairs,
-    ReplicaHealth,
-    Result,
-    ShardHealth,
-    Text,
-)
+from raftkv.cli.output.results import Done, Found, Lines, Missing, Pairs, Result, Text
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.fakes import Shell
 

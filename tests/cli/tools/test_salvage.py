@@ -19,7 +19,7 @@ import pexpect
 import pytest
 
 from raftkv.backup.directory import Directory
-from raftkv.cli.ctl.backups.table import parse_shards
+from raftkv.cli.ctl.backups.options import parse_shards
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.salvage.findings import Findings
 from raftkv.storage.disk import OsDisk

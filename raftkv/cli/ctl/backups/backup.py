@@ -28,8 +28,10 @@ from raftkv.cli.ctl.backups.files import (
     path_text,
     stream_descriptor,
 )
+from raftkv.cli.ctl.backups.options import BACKUP_BYTES_PER_S, BACKUP_RATE, KEEP
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import OUTPUT
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import byte_progress
 from raftkv.cli.output.results import Done, Nothing, Result, count, size_text
@@ -40,13 +42,11 @@ from raftkv.protocol.local_paths import check_backup_directory
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
 
-BACKUP_BYTES_PER_S = 64 << 20
-"""The default of --rate. The help in `table.py` shows it as 64M."""
 RESUME = "no backup was made; run the same command again to fetch the remaining files"
 
 
 async def back_up(session: Session, call: Call) -> Result:
-    throttle = Throttle(call.options.get("rate", BACKUP_BYTES_PER_S))
+    throttle = Throttle(call.get(BACKUP_RATE, BACKUP_BYTES_PER_S))
     write = _to_stream if call.words[0] == b"-" else _to_bucket if is_bucket(call) else _to_directory
     async with session.own_backup_client(call.options) as client:
         return await write(session, call, client, throttle)
@@ -76,7 +76,7 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
         await _notify_controllers(session, call, client, instant)
         removed = 0
         with _retention(session, call, advise, str(path)):
-            removed = directory.prune(call.options.get("keep"), also_needed=instant.manifest.files)
+            removed = directory.prune(call.get(KEEP), also_needed=instant.manifest.files)
     return _result(_fields(instant, fetcher), path_text(path), removed, keys)
 
 
@@ -96,7 +96,7 @@ async def _to_bucket(session: Session, call: Call, client: BackupClient, throttl
             await _notify_controllers(session, call, client, instant)
             removed = 0
             with _retention(session, call, advise, url):
-                removed = await bucket.prune(call.options.get("keep"))
+                removed = await bucket.prune(call.get(KEEP))
     return _result(_fields(instant, fetcher), url, removed)
 
 
@@ -118,7 +118,7 @@ def _retention(session: Session, call: Call, advise: Advise, manifest: str) -> I
     try:
         yield
     except BackupError as error:
-        if "keep" in call.options and not isinstance(error, RestoreInProgress):
+        if KEEP in call.options and not isinstance(error, RestoreInProgress):
             advise(f"{manifest} is complete, but --keep {'failed' if is_bucket(call) else 'removed nothing'}")
             raise
         noter(session, call)(f"old backups were not removed: {error}")
@@ -132,7 +132,7 @@ def _result(fields: dict[str, object], manifest: str, removed: int, keys: int | 
 
 
 async def _to_stream(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
-    if "keep" in call.options:
+    if KEEP in call.options:
         raise UsageError("Backup: --keep requires a directory or bucket; it can't be used with - (standard output)")
     descriptor = stream_descriptor(session, call, sys.stdout, "standard output")
     with errors_with_advice(session, call, "standard output") as advise:
@@ -144,7 +144,7 @@ async def _to_stream(session: Session, call: Call, client: BackupClient, throttl
             advise("the backup is complete")
         await _notify_controllers(session, call, client, instant)
     fields = _fields(instant, fetcher)
-    as_json = call.options.get("output", session.settings.output) == "json"
+    as_json = call.get(OUTPUT, session.settings.output) == "json"
     note(json.dumps({"ok": True, **fields}) if as_json else f"OK {fields['summary']}")
     return Nothing()
 

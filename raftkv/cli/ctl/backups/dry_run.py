@@ -14,6 +14,7 @@ from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.backup.preview import Action, Change
 from raftkv.cli.ctl.backups.files import YIELD_EVERY
+from raftkv.cli.ctl.backups.options import ONLY_USERS, USERS
 from raftkv.cli.interpreter.command_table import Call
 from raftkv.cli.output.results import Done, Emit, count
 
@@ -43,8 +44,8 @@ async def list_changes(
         )
     made, kept = contents.manifest.made, totals.pop(Action.KEEP, 0)
     fields = {"keys": totals.total(), "kept": kept, "expired": ttls.expired}
-    restored = [] if "only_users" in call.options else [count(totals.total(), "key")]
-    if call.options.keys() & {"users", "only_users"}:
+    restored = [] if call.get(ONLY_USERS) else [count(totals.total(), "key")]
+    if call.get(USERS) or call.get(ONLY_USERS):
         async with session.own_backup_client(call.options) as client:
             new = sorted(contents.users.keys() - {user.name for user in (await client.users()).users})
         await emit([Change(Action.CREATE, "user", name.encode()) for name in new])

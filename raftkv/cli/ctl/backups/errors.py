@@ -36,11 +36,12 @@ def errors_with_advice(session: Session, call: Call, where: str) -> Iterator[Adv
         advice = text
 
     try:
-        with termination_as_interrupt() if session.one_shot else nullcontext():
-            yield advise
-    except asyncio.CancelledError:
-        session.interrupt_advice = advice or None
-        raise
+        with session.on_interrupt() as at_interrupt, termination_as_interrupt() if session.one_shot else nullcontext():
+            try:
+                yield advise
+            except asyncio.CancelledError:
+                at_interrupt.text = advice  # only now, because the block's cleanup may change it
+                raise
     except (BackupError, StorageError, OSError, RaftKVError) as error:
         text, code = str(error), exit_code_of(error)
         if isinstance(error, OutcomeUnknown):  # every request is safe to repeat

@@ -22,15 +22,7 @@ from raftkv.backup.instant import check_floor
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
 from raftkv.backup.preview import preview
-from raftkv.backup.restoring import (
-    Gauge,
-    Mark,
-    Restoring,
-    cancel,
-    check_begin,
-    check_target,
-    wait_until_open,
-)
+from raftkv.backup.restoring import Gauge, Mark, Restoring, cancel, check_begin, check_target, wait_until_open
 from raftkv.backup.retention import saved_rules
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.selected import bring_back
@@ -38,14 +30,20 @@ from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.ctl.backups.dry_run import creations, expired_text, kept_text, list_changes
 from raftkv.cli.ctl.backups.errors import Advise, errors_with_advice
-from raftkv.cli.ctl.backups.files import (
-    bucket_argument,
-    count_contents,
-    is_bucket,
-    path_argument,
-    stream_descriptor,
+from raftkv.cli.ctl.backups.files import bucket_argument, count_contents, is_bucket, path_argument, stream_descriptor
+from raftkv.cli.ctl.backups.options import (
+    AT,
+    CANCEL,
+    CHECK,
+    DRY_RUN,
+    ONLY_USERS,
+    OVERWRITE,
+    RESTORE_RATE,
+    RESUME_TTLS,
+    SHARDS,
+    USERS,
 )
-from raftkv.cli.ctl.backups.selection import SELECTORS, Selection, check_found, check_options, keys_text
+from raftkv.cli.ctl.backups.selection import Selection, check_found, check_options, is_selective, keys_text
 from raftkv.cli.ctl.lost_rules import rules_advice, set_rules_again
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.interpreter.command_table import Call
@@ -65,7 +63,9 @@ BAR_STEPS = 1_000
 SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the command again"
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
-AT_NEEDS_A_PLACE = "Restore: --at selects among the backups in a directory or bucket; it can't be used with one backup"
+AT_NEEDS_SEVERAL_BACKUPS = (
+    "Restore: --at selects among the backups in a directory or bucket; it can't be used with one backup"
+)
 HAD_AUTHENTICATION = "the cluster had authentication; restoring into one that is open to the network needs --insecure"
 SOME_USERS_RESTORED = "some users may have been restored; it is safe to run the command again"
 
@@ -99,7 +99,7 @@ class _Source(NamedTuple):
 
 async def restore(session: Session, call: Call) -> Result:
     check_options(call)
-    if "dry_run" not in call.options:
+    if not call.get(DRY_RUN):
         return await _restore(session, call, None)
 
     async def run(emit: Emit) -> None:
@@ -111,19 +111,19 @@ async def restore(session: Session, call: Call) -> Result:
 async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
     """With `emit`, list the changes instead of making them."""
     with errors_with_advice(session, call, "the temporary directory ($TMPDIR)") as advise:
-        if call.options.get("cancel"):
+        if call.get(CANCEL):
             return await _cancel(session, call, advise)
         if problem := missing_packages("reading a backup", STORAGE_PACKAGES):
             raise BackupError(problem)
         async with AsyncExitStack() as cleanup:
             source = await _find(session, call, cleanup)
-            if not call.options.get("only_users"):
+            if not call.get(ONLY_USERS):
                 _check_shards(session, call, source.manifest)
-            if call.options.get("check"):
+            if call.get(CHECK):
                 return await _check(session, call, await source.open())
-            if call.options.get("users") or call.options.get("only_users"):
+            if call.get(USERS) or call.get(ONLY_USERS):
                 await _check_may_add_users(session, call)
-            if call.options.get("only_users"):
+            if call.get(ONLY_USERS):
                 if emit:
                     return await list_changes(session, call, await source.open(), creations(iter(())), Ttls(), emit)
                 advise(SOME_USERS_RESTORED)
@@ -134,7 +134,7 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
             if not session.settings.insecure:
                 async with session.own_backup_client(call.options) as client:
                     source = source._replace(open_at=await open_listener(client))
-            if call.options.keys() & SELECTORS:
+            if is_selective(call):
                 return await _restore_selected(session, call, await source.open(), advise, emit)
             if emit:
                 return await _preview_all(session, call, source, emit)
@@ -144,15 +144,15 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
 def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
     """Raise BackupError if the backup lacks shards that the call needs. Warn of other gaps in a salvaged backup."""
     everything = range(len(manifest.places))
-    wanted = set(call.options.get("shards", everything))
+    wanted = set(call.get(SHARDS, frozenset(everything)))
     if max(wanted) not in everything:
         raise BackupError(f"there is no shard {max(wanted)}: the backup has shards {ranges(everything)}")
     if manifest.salvage is None:
         return
     stale, missing, omitted = (sorted(wanted.intersection(shards)) for shards in manifest.salvage)
     held = ranges(sorted(set(everything).difference(manifest.salvage.missing, manifest.salvage.omitted)))
-    is_full_restore = not call.options.keys() & {"check", *SELECTORS}
-    if (omitted and is_full_restore) or ("shards" in call.options and (missing or omitted)):
+    is_full_restore = not call.get(CHECK) and not is_selective(call)
+    if (omitted and is_full_restore) or (SHARDS in call.options and (missing or omitted)):
         raise BackupError(f"this backup was salvaged, and has only some shards: select from them with --shards {held}")
     remarks = [
         *([f"it lacks {shards_text([*missing, *omitted])}"] if missing or omitted else []),
@@ -166,7 +166,7 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
     """Read the manifest of the backup that the command names."""
     if is_bucket(call):
         return await _find_in_bucket(session, call, cleanup)
-    path, at_ms = path_argument(call), call.options.get("at")
+    path, at_ms = path_argument(call), call.get(AT)
     if call.words[0] != b"-" and stat.S_ISDIR(path.stat().st_mode):
         directory = Directory(path)
         directory.latest()  # raises if there is no backup, before a lock file is created
@@ -174,7 +174,7 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
         manifest = directory.latest(at_ms)
         return _Source(manifest, directory, partial(directory.verify, manifest), cleanup)
     if at_ms is not None:
-        raise UsageError(AT_NEEDS_A_PLACE)
+        raise UsageError(AT_NEEDS_SEVERAL_BACKUPS)
     if call.words[0] == b"-":
         stream = StreamReader(stream_descriptor(session, call, sys.stdin, "standard input"), "standard input")
     elif ".json" in (path.suffix, path.resolve().suffix):
@@ -192,10 +192,10 @@ async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Sourc
 
 async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
     bucket, name = await bucket_argument(session, call, may_name_manifest=True)
-    if name and "at" in call.options:
-        raise UsageError(AT_NEEDS_A_PLACE)
+    if name and AT in call.options:
+        raise UsageError(AT_NEEDS_SEVERAL_BACKUPS)
     lease = await cleanup.enter_async_context(AsyncExitStack())
-    manifest = await lease.enter_async_context(bucket.reading(name, call.options.get("at")))
+    manifest = await lease.enter_async_context(bucket.reading(name, call.get(AT)))
     directory = _scratch(cleanup, manifest, "download the backup")
 
     async def load(advance: Advance) -> None:
@@ -232,7 +232,7 @@ async def _check(session: Session, call: Call, contents: Contents) -> Result:
 
 
 def _ttls(call: Call, manifest: Manifest, clock: Clock) -> Ttls:
-    return Ttls() if "resume_ttls" in call.options else Ttls.aged(manifest, clock)
+    return Ttls() if call.get(RESUME_TTLS) else Ttls.aged(manifest, clock)
 
 
 async def _preview_all(session: Session, call: Call, source: _Source, emit: Emit) -> Result:
@@ -267,17 +267,17 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
             raise
         contents = verified or await source.open()
         added, users = "", dict[str, int]()
-        if contents.users and not call.options.get("users"):
+        if contents.users and not call.get(USERS):
             note(
                 f"{session.settings.program}: {call}: the backup has {count(len(contents.users), 'user')}, which only "
                 "--users restores; to add them afterwards, run the command with --only-users"
             )
         _note_requeued(session, call, contents)
-        throttle = Throttle(call.options.get("rate", 0))
+        throttle = Throttle(call.get(RESTORE_RATE, 0))
         try:
             await restoring.choose_ttls(ttls)
             await _fill(session, call, restoring, contents, throttle)
-            if call.options.get("users"):  # before the cluster opens, so that the same command resumes it
+            if call.get(USERS):  # before the cluster opens, so that the same command resumes it
                 added, users = await _restore_users(session, call, contents)
             with progress("Expiring keys", None, counted=False) as show:
                 await restoring.fill_expiring(
@@ -362,7 +362,7 @@ async def _restore_selected(
     check_found(call, contents)
     _note_requeued(session, call, contents)
     pairs = (selection.renamed(pair) for _, pair in selection.pairs(contents, is_sorted=emit is not None))
-    kv, overwrite = session.kv(call.options), "overwrite" in call.options
+    kv, overwrite = session.kv(call.options), call.get(OVERWRITE)
     if emit:
         return await list_changes(session, call, contents, preview(kv, pairs, ttls, overwrite=overwrite), ttls, emit)
     stored: Counter[bool] = Counter()
@@ -374,7 +374,7 @@ async def _restore_selected(
             stored[is_stored] += 1
             show(stored.total(), count(stored.total(), "key"))
 
-        throttle = Throttle(call.options.get("rate", 0))
+        throttle = Throttle(call.get(RESTORE_RATE, 0))
         try:
             await bring_back(kv, pairs, ttls, throttle, done, incomplete, overwrite=overwrite)
         finally:

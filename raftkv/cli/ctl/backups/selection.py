@@ -1,4 +1,4 @@
-"""The options of `raftkv-ctl Restore`: which can be combined, which keys they select, and their new names."""
+"""Which options of `raftkv-ctl Restore` can be combined, which keys they select, and the new names of those keys."""
 
 from __future__ import annotations
 
@@ -8,14 +8,29 @@ from typing import NamedTuple
 
 from raftkv.backup.at_rest import Saved
 from raftkv.backup.contents import Contents
+from raftkv.cli.ctl.backups.options import (
+    ALL,
+    AT,
+    CANCEL,
+    CHECK,
+    DRY_RUN,
+    INTO,
+    KEY,
+    ONLY,
+    ONLY_USERS,
+    OVERWRITE,
+    SHARDS,
+    STRIP_PREFIX,
+    USERS,
+)
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
-from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.command_table import DATABASE, AnyOption, Call
 from raftkv.cli.interpreter.databases import check_in_database_0, database_prefix
 from raftkv.cli.interpreter.words import show_word
 from raftkv.machines.shardkv.keys.receipts import Requeued
 
 KEYS_SHOWN = 20
-SELECTORS = {"only", "key", "all", "shards"}
+SELECTORS: set[AnyOption] = {ONLY, KEY, ALL, SHARDS}
 """With one of these options, the keys go into a running cluster."""
 
 
@@ -33,13 +48,13 @@ class Selection(NamedTuple):
     @classmethod
     def of(cls, call: Call) -> Selection:
         """Raises UsageError."""
-        options, database = call.options, database_prefix(call)
-        if not options.keys() & {"only", "key"}:
+        database = database_prefix(call)
+        if not call.get(ONLY) and not call.get(KEY):
             check_in_database_0(call, database)
-        given = set(options.get("only", [database]))
+        given = set(call.get(ONLY) or [database])
         prefixes = sorted(prefix for prefix in given if not prefix.startswith(tuple(given - {prefix})))
-        into = database if "strip_prefix" in options else options.get("into")
-        return cls(tuple(prefixes), options.get("key", ()), options.get("shards"), into)
+        into = database if call.get(STRIP_PREFIX) else call.get(INTO)
+        return cls(tuple(prefixes), call.get(KEY), call.get(SHARDS), into)
 
     def pairs(self, contents: Contents, *, is_sorted: bool = False) -> Iterator[tuple[int, Saved]]:
         if self.keys:
@@ -57,26 +72,30 @@ class Selection(NamedTuple):
         return [each for each in found if (each.key in self.keys if self.keys else each.key.startswith(self.prefixes))]
 
 
+def is_selective(call: Call) -> bool:
+    return any(option in call.options for option in SELECTORS)
+
+
 def check_options(call: Call) -> None:
     """Raises UsageError."""
-    given = {option.key for option in call.command.options} & call.options.keys()
-    if "cancel" in given and len(given) > 1:
+    given = {option for option in call.command.options if option in call.options}
+    if CANCEL in given and len(given) > 1:
         raise UsageError("Restore: --cancel can't be combined with other options")
-    if "cancel" not in given and not call.words:
+    if CANCEL not in given and not call.words:
         raise UsageError("Restore: specify the backup: its directory or s3:// URL, or - for standard input")
-    if "only_users" in given and given - {"only_users", "at", "dry_run"}:
+    if ONLY_USERS in given and given - {ONLY_USERS, AT, DRY_RUN}:
         raise UsageError("Restore: --only-users can't be combined with other options, except --at and --dry-run")
-    if "users" in given and given & {"check", *SELECTORS}:
+    if USERS in given and given & {CHECK, *SELECTORS}:
         raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
-    if given >= {"check", "dry_run"}:
+    if given >= {CHECK, DRY_RUN}:
         raise UsageError("Restore: use either --check, which verifies the backup, or --dry-run, which lists changes")
-    if len(named := given & {"only", "key", "all"}) > 1:
+    if len(named := given & {ONLY, KEY, ALL}) > 1:
         raise UsageError("Restore: use either --only PREFIX or --key KEY, which may be repeated, or --all")
-    if ("into" in given and not named) or (given & {"overwrite", "db"} and not given & SELECTORS):
+    if (INTO in given and not named) or (given & {OVERWRITE, DATABASE} and not given & SELECTORS):
         raise UsageError("Restore: --into, --overwrite and --db need --only PREFIX, --key KEY or --all")
-    if "strip_prefix" in given and ("into" in given or len(set(call.options.get("only", ()))) != 1):
+    if STRIP_PREFIX in given and (INTO in given or len(set(call.get(ONLY))) != 1):
         raise UsageError("Restore: --strip-prefix needs exactly one --only PREFIX, and no --into")
-    if "into" in given and len({*call.options.get("key", ()), *call.options.get("only", ())}) > 1:
+    if INTO in given and len({*call.get(KEY), *call.get(ONLY)}) > 1:
         raise UsageError("Restore: --into renames one --key or one --only prefix; run the command once for each")
     Selection.of(call)
 
@@ -87,7 +106,7 @@ def check_found(call: Call, contents: Contents) -> None:
     where = f"the backup of {contents.manifest.made}{'' if selection.shards is None else ', in these shards,'}"
     if missing := set(selection.keys) - {pair.key for _, pair in contents.named(selection.keys, selection.shards)}:
         raise LocalFailure(f"{call}: {where} has no key {keys_text(missing)}; nothing was changed", ExitCode.NOT_FOUND)
-    for prefix in () if "check" in call.options else call.options.get("only", ()):
+    for prefix in () if call.get(CHECK) else call.get(ONLY):
         if next(contents.pairs(prefix, shards=selection.shards), None) is None:
             raise LocalFailure(f"{call}: no key in {where} begins with {show_word(prefix)}", ExitCode.NOT_FOUND)
 

@@ -1,7 +1,9 @@
 """The commands for a cluster of nodes.
 
-table     their command table entries
-commands  Init, Nodes, Scale, Drain, Decommission and Repair
-report    the output of Nodes
-notes     what Lead, Join and Leave add on a cluster of nodes
+init         Init
+report       Nodes
+scale        Scale
+maintenance  Drain, Decommission and Repair
+waiting      how Init, Scale and Decommission wait for their effect
+notes        what Lead, Join and Leave add on a cluster of nodes
 """

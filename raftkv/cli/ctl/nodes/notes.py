@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from raftkv.cli.interpreter.options import OptionValues
 from raftkv.cli.output.printers import note
 from raftkv.client.admin import nodes
 from raftkv.client.admin.status import Poller, is_managed
@@ -19,7 +19,7 @@ STATUS_TIMEOUT_S = 0.8
 POLICY_TIMEOUT_S = 3.0
 
 
-async def policy_of(session: Session, options: Mapping[str, Any]) -> Policy | None:
+async def policy_of(session: Session, options: OptionValues) -> Policy | None:
     """Return None if the cluster has no nodes, or its controllers don't respond soon."""
     client = session.controllers(options)
     poller = Poller(client.status_of, STATUS_TIMEOUT_S)
@@ -32,7 +32,7 @@ async def policy_of(session: Session, options: Mapping[str, Any]) -> Policy | No
     return None
 
 
-async def warn_of_balancing(session: Session, options: Mapping[str, Any]) -> None:
+async def warn_of_balancing(session: Session, options: OptionValues) -> None:
     policy = await policy_of(session, options)
     if policy is not None and policy.repairs:
         note(
@@ -41,12 +41,10 @@ async def warn_of_balancing(session: Session, options: Mapping[str, Any]) -> Non
         )
 
 
-async def note_scale(session: Session, options: Mapping[str, Any], before: Policy | None, config_num: int) -> None:
-    """Report the new scale, if the Join or Leave that made this configuration has changed it."""
+async def note_scale(session: Session, options: OptionValues, before: Policy | None) -> None:
+    """Report the new scale, if a Join or Leave has changed it."""
     if before is None:
         return
-    session.config_made = config_num  # for the message after Ctrl-C
     after = await policy_of(session, options)
-    session.config_made = None
     if after is not None and after.groups != before.groups:
         note(f"{session.settings.program}: the scale is now {after.groups}; `raftkv-ctl Scale` changes it")

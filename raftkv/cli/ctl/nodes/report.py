@@ -1,17 +1,22 @@
-"""The output of `raftkv-ctl Nodes`. `raftkv top` shares its cells."""
+"""`raftkv-ctl Nodes`: lists the nodes. `raftkv top` shares its cells."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import one_line
-from raftkv.cli.output.forms import Paragraph, table
+from raftkv.cli.interpreter.command_table import Call, Command
+from raftkv.cli.output.forms import Forms, Paragraph, table
 from raftkv.cli.output.results import Survey, count, size_text
+from raftkv.client.admin import nodes
 from raftkv.client.settings import age_text
 from raftkv.protocol.node_records import GroupState
 from raftkv.protocol.replies.nodes import NodeSummary, Overview, ReplicaSummary
+
+if TYPE_CHECKING:
+    from raftkv.cli.interpreter.session import Session
 
 DECISIONS_SHOWN = 5
 COLUMNS = ("NODE", "ID", "ZONE", "STATE", "RELEASE", "FREE", "REPLICAS", "LEADERS", "MEMBERS")
@@ -169,3 +174,23 @@ def _object(node: NodeSummary) -> Mapping[str, Any]:
         "problem": node.problem or None,
         "warnings": list(node.warnings),
     }
+
+
+async def _nodes(session: Session, call: Call) -> NodeReport:
+    return NodeReport(await nodes.overview(session.controllers(call.options)))
+
+
+NODES = Command(
+    "Nodes",
+    "list the nodes, and what repair is waiting for",
+    _nodes,
+    details="Shows each node's replicas, with * for leaders, the latest decisions, and the work in progress.\n"
+    "On a terminal, IDs appear only if two nodes have one address, and releases only if they differ.",
+    examples=("Nodes", "Nodes -o json"),
+    forms=Forms(
+        plain=lambda report: report.lines(),
+        json=lambda report: report.json(),
+        terminal=lambda report: report.lines(is_terminal=True),
+    ),
+    topic="Nodes",
+)

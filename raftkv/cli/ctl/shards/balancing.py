@@ -6,6 +6,7 @@ Each move is an ordinary MOVE, so the shard map is valid whenever the command st
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -16,14 +17,16 @@ from raftkv.cli.ctl.shards.command import LoadSample, gaps_of, sample_load, scan
 from raftkv.cli.ctl.shards.migration_wait import MapChanged, wait_for_step
 from raftkv.cli.ctl.shards.report import NOTABLE_REQUESTS, load_causes, size_causes
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
+from raftkv.cli.interpreter.command_table import Call, Command, Option, parse_choice
+from raftkv.cli.output.forms import Forms
 from raftkv.cli.output.results import count, size_text
 from raftkv.client.admin.inspection import inspect
 from raftkv.client.admin.shard_load import POLL_TIMEOUT_S, Layout, poll_layout
+from raftkv.client.settings import parse_seconds
 from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, Unavailable
 from raftkv.protocol.requests.inspection import InspectSizes
 
 if TYPE_CHECKING:
-    from raftkv.cli.interpreter.command_table import Call
     from raftkv.cli.interpreter.session import Session
     from raftkv.client.admin.controllers import Controllers
     from raftkv.protocol.replies.inspection import RoomReply
@@ -34,9 +37,26 @@ SAMPLE_REQUESTS = 10_000
 """The load is sampled until the groups have this many requests on average, which makes their noise about 1 %."""
 
 
+_FORMS = Forms(plain=BalanceReport.lines, json=BalanceReport.json)
+_MEASURES = ("size", "load")
+
+BY = Option(
+    ("--by",),
+    "what to even out: bytes, or keys read and written per second",
+    partial(parse_choice, choices=_MEASURES),
+    "size|load",
+    variable=False,
+    choices=_MEASURES,
+    forms=_FORMS,
+)
+DURATION = Option(
+    ("--duration",), "how long to sample the load", parse_seconds, "SECONDS", "3 to 20, by request rate", variable=False
+)
+
+
 async def plan_balance(session: Session, call: Call) -> BalanceReport:
     """Measure the shards, and return the moves that would even out the groups."""
-    by, duration_s = call.options.get("by"), call.options.get("duration")
+    by, duration_s = call.get(BY), call.get(DURATION)
     if by is None:
         raise UsageError(f"{call} needs --by size or --by load")
     if duration_s is not None and by != "load":
@@ -120,26 +140,24 @@ async def balance(session: Session, call: Call) -> BalanceReport:
     for done, move in enumerate(plan.moves):
         so_far = f"{done} of {count(len(plan.moves), 'move')} finished"
         try:
-            session.interrupt_advice = f"{so_far}, and the shard map is valid; to continue, {again}"
-            await _check_step(client, plan, move, config_num, timeout_s)
-            session.interrupt_advice = (
+            with session.on_interrupt(f"{so_far}, and the shard map is valid; to continue, {again}"):
+                await _check_step(client, plan, move, config_num, timeout_s)
+            with session.on_interrupt(
                 f"{so_far}, and shard {move.shard} may still be migrating to group {move.target}; the shard map is "
                 f"valid; to continue, {again}"
-            )
-            config_num += 1
-            if (made_num := await client.move(move.shard, move.target)) != config_num:
-                raise MapChanged(made_num - 1)
-            label = f"move {done + 1} of {len(plan.moves)}"
-            await wait_for_step(client, label, move.shard, config_num, timeout_s)
+            ):
+                config_num += 1
+                if (made_num := await client.move(move.shard, move.target)) != config_num:
+                    raise MapChanged(made_num - 1)
+                label = f"move {done + 1} of {len(plan.moves)}"
+                await wait_for_step(client, label, move.shard, config_num, timeout_s)
         except (LocalFailure, RaftKVError) as error:
-            session.interrupt_advice = None
             if isinstance(error, Denied) and not done:
                 raise
             raise LocalFailure(
                 f"Balance: stopped: {error}; {so_far}, and the shard map is valid; to continue, {again}",
                 exit_code_of(error),
             ) from None
-    session.interrupt_advice = None
     return replace(plan, made_num=config_num)
 
 
@@ -177,3 +195,21 @@ async def _room(client: Controllers, address: str) -> RoomReply | None:
     except (Unavailable, BadRequest):
         return None
     return room
+
+
+BALANCE = Command(
+    "Balance",
+    "swap shards to even out size or load",
+    balance,
+    (),
+    (BY, DURATION),
+    "Measures the shards, and migrates them one at a time, online. `Plan Balance` previews the moves. Nothing moves\n"
+    "if the busiest group is within 10 % of the mean, or the gain is small. A Join or Leave ignores size and load, so\n"
+    "run Balance again afterwards.\n"
+    "Stops if the shard map changes otherwise, if a destination lacks disk space, or after --timeout without\n"
+    "progress. The shard map stays valid, also after Ctrl-C. Exit code 5, without moves, if a shard can't be measured.",
+    ("Balance --by size", "Balance --by load --duration 60"),
+    writes=True,
+    forms=_FORMS,
+    topic="Groups and shards",
+)

@@ -7,20 +7,25 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.ctl.shards.report import ShardReport, ShardRow
-from raftkv.cli.output.forms import shards_text
+from raftkv.cli.interpreter.command_table import Call, Command, Flag, Option
+from raftkv.cli.output.forms import Forms, shards_text
 from raftkv.cli.output.progress import progress
 from raftkv.cli.output.results import size_text
 from raftkv.client.admin.shard_load import Layout, ShardLoad, loads_between, poll_layout
 from raftkv.client.admin.shard_sizes import SizeScan
+from raftkv.client.settings import parse_seconds
 
 if TYPE_CHECKING:
-    from raftkv.cli.interpreter.command_table import Call
     from raftkv.cli.interpreter.session import Session
     from raftkv.client.admin.controllers import Controllers
 
 SAMPLE_S = 1.0
 HANDOFF_PAUSES_S = (0, 0.1, 0.4)
 """A migrating shard is briefly served by no group, so the last poll is repeated after these pauses."""
+
+
+SIZES = Flag(("--sizes",), "also scan for keys, bytes, and the largest hash tags and keys", variable=False)
+DURATION = Option(("--duration",), "how long to sample the load", parse_seconds, "SECONDS", "1", variable=False)
 
 
 class LoadSample(NamedTuple):
@@ -35,9 +40,9 @@ class LoadSample(NamedTuple):
 async def shards(session: Session, call: Call) -> ShardReport:
     client, timeout_s = session.controllers(call.options), session.timeout_s(call.options)
     first = await poll_layout(client, timeout_s)
-    sample = await sample_load(client, first, 0, call.options.get("duration", SAMPLE_S), timeout_s)
+    sample = await sample_load(client, first, 0, call.get(DURATION, SAMPLE_S), timeout_s)
     layout, numbers = sample.layout, range(sample.layout.config.shards)
-    has_sizes = bool(call.options.get("sizes"))
+    has_sizes = call.get(SIZES)
     reachable = [shard for shard in numbers if has_sizes and layout.gid_of(shard) in layout.leaders]
     scan = await scan_sizes(client, layout, reachable, timeout_s)
     rows = [ShardRow(shard, layout.gid_of(shard), sample.loads.get(shard), scan.sizes.get(shard)) for shard in numbers]
@@ -91,3 +96,21 @@ def gaps_of(failures: Mapping[int, str]) -> list[str]:
     for shard, reason in sorted(failures.items()):
         by_reason.setdefault(reason, []).append(shard)
     return [f"{reason} ({shards_text(numbers)})" for reason, numbers in by_reason.items()]
+
+
+SHARDS = Command(
+    "Shards",
+    "print each shard's load, and its size",
+    shards,
+    (),
+    (
+        SIZES,
+        DURATION,
+    ),
+    "Rates count the keys that are read and written. --sizes reads all data once, throttled, on a follower of each\n"
+    "group. Sizes are uncompressed keys and values, and the old values that Retain keeps.\n"
+    "Keys and hash tags that you may not read are shown as (hidden). Exit code 5 if the result is partial.",
+    ("Shards", "Shards --sizes", "Shards --duration 10 -o json"),
+    forms=Forms(plain=ShardReport.lines, json=ShardReport.json),
+    topic="Monitoring",
+)

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from raftkv.cli.ctl.status.health import MoveHealth
+from raftkv.cli.ctl.status.migration_progress import progress_of, shard_lines
 from raftkv.cli.ctl.status.shard_health import estimates_of
 from raftkv.cli.exit_codes import one_line
-from raftkv.cli.output.migration_progress import progress_of, shard_lines
-from raftkv.cli.output.results import MoveHealth, count
+from raftkv.cli.output.results import count
 from raftkv.client.admin.past_owners import look_back
 from raftkv.client.admin.status import Poller
 from raftkv.protocol.errors import RaftKVError

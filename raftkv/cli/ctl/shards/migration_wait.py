@@ -11,12 +11,15 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.ctl.shards.migration_display import Estimates, Tracker
+from raftkv.cli.ctl.status.health import MoveHealth
 from raftkv.cli.ctl.status.shard_health import move_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
 from raftkv.cli.output.progress import progress, shows_progress
-from raftkv.cli.output.results import MoveHealth, count
+from raftkv.cli.output.results import count
 from raftkv.client.admin.status import UNFORMED, Poller, leaders_of, poll_status
 from raftkv.client.tasks import gather_ordered
+from raftkv.machines.controller.balance import moves
+from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.client.admin.controllers import Controllers
@@ -62,8 +65,6 @@ async def wait_for_change(
     Raises LocalFailure after `timeout_s` without progress, or if no controller responds. Its message begins with the
     command (`what`) and with what has succeeded nevertheless (`outcome`).
     """
-    from raftkv.protocol.errors import RaftKVError
-
     try:
         moved = [each for each, _, gid in await moves_of(client, config_num) if gid] if shard is None else [shard]
         await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{outcome}, but ")
@@ -125,8 +126,6 @@ async def wait_for_cluster_version(
 
 async def moves_of(client: Controllers, config_num: int) -> Sequence[tuple[int, int, int]]:
     """Return (shard, previous owner, new owner) of each shard that a configuration has reassigned."""
-    from raftkv.machines.controller.balance import moves
-
     if config_num == 0:
         return []
     before, after = await client.query(config_num - 1), await client.query(config_num)

@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raftkv.cli.ctl.nodes.report import refusals, troubles
+from raftkv.cli.ctl.status.forms import HEALTH
+from raftkv.cli.ctl.status.health import ClusterHealth, MoveHealth, ShardHealth
 from raftkv.cli.ctl.status.notices import (
     authentication_of,
     certificates_of,
+    client_certificate,
     cluster_versions_of,
     disks_of,
     hazards_of,
@@ -26,7 +29,8 @@ from raftkv.cli.ctl.status.past_owners import States, holder_of, states_of, wait
 from raftkv.cli.ctl.status.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, redundancy_warnings, voters_of
 from raftkv.cli.ctl.status.replica_health import NO_MAJORITY, replicas_of, view_of
 from raftkv.cli.ctl.status.shard_health import estimates_of, moves_of, shards_of
-from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
+from raftkv.cli.interpreter.command_table import Call, Command, Flag
+from raftkv.cli.output.results import Result
 from raftkv.client.admin import nodes
 from raftkv.client.admin.members import Group, coordinator_groups, members_of
 from raftkv.client.admin.past_owners import Past, look_back
@@ -35,9 +39,26 @@ from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRef
 from raftkv.protocol.transport.channel import OutdatedServer
 
 if TYPE_CHECKING:
+    from raftkv.cli.interpreter.session import Session
     from raftkv.client.admin.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.replies.status import StatusReply
+
+
+STRICT = Flag(("--strict",), "exit with 5 on warnings, too", variable=False)
+
+
+async def status(session: Session, call: Call) -> Result:
+    """Return the health of the whole cluster."""
+    settings, timeout_s = session.settings, session.timeout_s(call.options)
+    health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)
+    expiring = client_certificate(settings.tls_cert, settings.tls_ca)
+    return replace(
+        health,
+        notices=[*expiring, *health.notices],
+        warnings=[*expiring, *health.warnings],
+        is_strict=call.get(STRICT),
+    )
 
 
 async def cluster_health(client: Controllers, controllers: Sequence[str], timeout_s: float) -> ClusterHealth:
@@ -244,3 +265,20 @@ async def _past_owners(
 def _is_outage(error: Exception) -> bool:
     """Return whether an error is a cluster or network failure. Bugs and authorization errors must propagate."""
     return isinstance(error, RaftKVError | OSError | TimeoutError) and not isinstance(error, NotAuthenticated | Denied)
+
+
+STATUS = Command(
+    "Status",
+    "print replica, shard and migration health",
+    status,
+    options=(STRICT,),
+    details=(
+        "Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.\n"
+        "Warns if losing one replica, host or zone would cost a group its quorum, if no group has joined, and if\n"
+        "a certificate expires soon."
+    ),
+    examples=("Status", "Status --strict", "Status -o json"),
+    forms=HEALTH,
+    aliases=("health",),
+    topic="Monitoring",
+)

@@ -101,7 +101,7 @@ def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str
 
 
 def cluster_versions_of(answers: Answers, daemons: int, problems: list[str], warnings: list[str]) -> list[str]:
-    """Return notices about the cluster version (`level`).
+    """Return notices about the cluster version.
 
     There is a line for each group that can't reach the controllers' version yet, and one if an upgrade is possible.
     Daemons whose release doesn't support the cluster version are added to `problems`, and a cluster that runs below the

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from raftkv.cli.ctl.status.health import MoveHealth
 from raftkv.cli.output.forms import ranges
-from raftkv.cli.output.results import MoveHealth
 from raftkv.client.admin.past_owners import LOOK_BACK_MAX, Past
 
 if TYPE_CHECKING:

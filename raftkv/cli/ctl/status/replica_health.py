@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from raftkv.cli.ctl.members import mistake_text
-from raftkv.cli.output.results import ReplicaHealth
+from raftkv.cli.ctl.status.health import ReplicaHealth
 from raftkv.client.admin.members import Members, View, members_of
 from raftkv.client.admin.status import UNFORMED, Answers
 from raftkv.protocol.node_records import GroupId
@@ -273,3 +272,11 @@ def _admission_text(label: str, replica_id: int, address: str, view: View) -> st
         return f"{waits}: `raftkv-ctl Add {label}/{replica_id}={address}` adds it"
     where = "" if any(member.address == address for member in present) else f" {address}"
     return f"{waits}: `raftkv-ctl Replace {label}/{replica_id}{where}` makes it {label}/{replica_id}"
+
+
+def mistake_text(address: str) -> str:
+    """Describe a daemon with an empty directory that was started with the address of a running member."""
+    return (
+        f"another daemon waits with an empty directory, and says that it is at {address}, where a member answers: "
+        "start it with its own address in --peers"
+    )

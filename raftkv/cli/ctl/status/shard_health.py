@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from raftkv.cli.output.results import MoveHealth, ShardHealth
+from raftkv.cli.ctl.status.health import MoveHealth, ShardHealth
 from raftkv.protocol.replies.restores import CLOSED
 
 if TYPE_CHECKING:

@@ -43,14 +43,14 @@ async def admit(state: LocalState, access: Access, process: LocalProcess, timeou
         group = await find_group(client, state.controllers, str(replica_name), replica_name)
         members = (await look(client, group.addresses)).members
         op = MemberOp.REPLACE if members is not None and members.at(replica_name.id) else MemberOp.ADD
-        await change(session, f"{op.name.title()} {replica_name}", op, replica_name, process.addr, {})
+        await change(session, f"{op.name.title()} {replica_name}", op, replica_name, process.addr, NO_OPTIONS)
 
 
 async def dismiss(state: LocalState, access: Access, process: LocalProcess, timeout_s: float) -> None:
     """Let the replica `process` leave its group. Raises LocalFailure and RaftKVError."""
     replica_name = replica_name_of(process)
     async with _session(state, access, timeout_s) as session:
-        await change(session, f"Remove {replica_name}", MemberOp.REMOVE, replica_name, None, {})
+        await change(session, f"Remove {replica_name}", MemberOp.REMOVE, replica_name, None, NO_OPTIONS)
 
 
 async def has_controller(state: LocalState, access: Access, timeout_s: float) -> bool:

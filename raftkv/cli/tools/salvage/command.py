@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftkv.cli.ctl.backups.table import parse_shards
+from raftkv.cli.ctl.backups.options import parse_shards
 from raftkv.cli.tools.daemons import option
 from raftkv.protocol.local_paths import check_backup_directory
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec import structs
 
 from raftkv.cli.ctl.status.command import cluster_health
+from raftkv.cli.ctl.status.health import ClusterHealth, ReplicaHealth
 from raftkv.cli.ctl.status.replica_health import replicas_of
-from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
 from raftkv.client.admin.events import ClusterEvent, EventFeed
 from raftkv.client.admin.nodes import overview
 from raftkv.client.admin.shard_load import ShardLoad, loads_between

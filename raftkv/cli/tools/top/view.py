@@ -15,10 +15,11 @@ from rich.text import Text
 
 from raftkv.cli.ctl.events import local_time, sentence
 from raftkv.cli.ctl.nodes.report import cells_of, needed_columns, summary
+from raftkv.cli.ctl.status.health import MoveHealth, ReplicaHealth
+from raftkv.cli.ctl.status.migration_progress import summary_lines
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
-from raftkv.cli.output.migration_progress import summary_lines
-from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
+from raftkv.cli.output.results import count
 from raftkv.cli.tools.top.poll import Group, Sample, group_of, rates, shard_loads
 from raftkv.client.admin.events import ClusterEvent
 from raftkv.client.admin.shard_load import ShardLoad

@@ -12,7 +12,7 @@ import pytest
 from msgspec import structs
 from rich.console import Console
 
-from raftkv.cli.output.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
+from raftkv.cli.ctl.status.health import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.cli.tools.top.keyboard import keys_of
 from raftkv.cli.tools.top.poll import Load, Sample, Watch, rates
 from raftkv.cli.tools.top.screen import Display, snapshot

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftkv.cli.output.migration_progress import progress_of, shard_lines, summary_lines
-from raftkv.cli.output.results import MoveHealth
+from raftkv.cli.ctl.status.health import MoveHealth
+from raftkv.cli.ctl.status.migration_progress import progress_of, shard_lines, summary_lines
 
 MB = 1_000_000
 COPYING = MoveHealth(3, 1, 2, 7, "copy", 10 * MB, 2.0, None, bytes_per_s=5 * MB, estimated_bytes=60 * MB)

@@ -1,17 +1,19 @@
-"""Output formats of `Status` and `Upgrade --dry-run`.
+"""The output formats of `raftkv-ctl Status`.
 
 Scripts depend on the headings and words of the piped output. A terminal gets plainer ones, and lines that fit it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftkv.cli.ctl.status.health import ClusterHealth, MoveHealth, ReplicaHealth
+from raftkv.cli.ctl.status.migration_progress import in_flight, progress_of, shard_lines, summary_lines
+from raftkv.cli.ctl.terminal_wording import terminal_lines
 from raftkv.cli.exit_codes import one_line
-from raftkv.cli.output.forms import Forms, Paragraph, Row, ranges, table
-from raftkv.cli.output.migration_progress import in_flight, progress_of, shard_lines, summary_lines
-from raftkv.cli.output.results import ClusterHealth, ClusterReleases, MoveHealth, ReplicaHealth
+from raftkv.cli.output.forms import Forms, ranges, table
+from raftkv.machines.placement import zone_names
 
 _TERMINAL_STATES = {"unformed": "non-member", "precandidate": "candidate", "learner": "non-voter", "refuses": "denied"}
 _TERMINAL_PHASES = {
@@ -21,20 +23,6 @@ _TERMINAL_PHASES = {
     "handover": "switching",
     "release": "cleaning up",
 }
-
-
-def without_jargon(text: str) -> str:
-    """Reword text of piped output for a terminal: `level` becomes the manual's term."""
-    import re
-
-    return re.sub(r"(?<!\S)level(?= \d| waits)", "cluster version", text).replace("is at cluster v", "is at v")
-
-
-def _for_terminal(lines: Iterable[str]) -> list[str]:
-    return [line if isinstance(line, Row) else Paragraph(without_jargon(line)) for line in lines]
-
-
-# ---- Status
 
 
 def _health_lines(health: ClusterHealth, is_terminal: bool = False) -> list[str]:
@@ -77,8 +65,6 @@ def _health_lines(health: ClusterHealth, is_terminal: bool = False) -> list[str]
 
 def _zone_lines(health: ClusterHealth) -> list[str]:
     """List the replicas of each zone, for a terminal, where another column wouldn't fit."""
-    from raftkv.machines.placement import zone_names
-
     spellings = zone_names(each.zone for each in health.replicas)
     zones: dict[str, list[str]] = {}
     for each in health.replicas:
@@ -188,54 +174,5 @@ HEALTH = Forms(
     plain=_health_lines,
     json=_health_object,
     coloured=_coloured,
-    terminal=lambda health: _for_terminal(_health_lines(health, is_terminal=True)),
-)
-
-
-# ---- Upgrade
-
-
-def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
-    return {
-        "level": result.found.cluster_version,
-        "highest_level": result.found.highest.number,
-        "refusals": list(result.refusals),
-        "daemons": [
-            {
-                "replica": daemon.replica_name,
-                "addr": daemon.address,
-                "release": daemon.release,
-                "level": daemon.cluster_version if daemon.release else None,
-                "highest_level": len(daemon.cluster_versions) - 1 if daemon.release else None,
-            }
-            for daemon in result.found.daemons
-        ],
-    }
-
-
-def _release_lines(result: ClusterReleases, is_terminal: bool = False) -> list[str]:
-    """Return the release of each daemon as lines, for the plain and table formats."""
-    versions = ("CLUSTER VERSION", "SUPPORTS UP TO") if is_terminal else ("LEVEL", "KNOWS")
-    refuses, silent = ("denied", "down") if is_terminal else ("refuses", "silent")
-    rows = [
-        [
-            daemon.replica_name,
-            daemon.address,
-            daemon.release,
-            str(daemon.cluster_version),
-            str(len(daemon.cluster_versions) - 1),
-        ]
-        if daemon.release
-        else [daemon.replica_name, daemon.address, refuses if daemon.refuses else silent, "-", "-"]
-        for daemon in result.found.daemons
-    ]
-    lines = [*table(["REPLICA", "ADDRESS", "RELEASE", *versions], rows), ""]
-    lines += [f"REFUSED: {refusal}" for refusal in result.refusals]
-    return [*lines, result.consequences]
-
-
-RELEASES = Forms(
-    plain=_release_lines,
-    json=_releases_object,
-    terminal=lambda result: _for_terminal(_release_lines(result, is_terminal=True)),
+    terminal=lambda health: terminal_lines(_health_lines(health, is_terminal=True)),
 )

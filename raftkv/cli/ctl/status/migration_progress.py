@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftkv.cli.output.results import MoveHealth, count, size_text
+from raftkv.cli.ctl.status.health import MoveHealth
+from raftkv.cli.output.results import count, size_text
 
 COPIED_PHASES = ("changes", "handover", "release")
 """In these phases the whole shard has been copied once, so the bytes copied replace the estimate."""
