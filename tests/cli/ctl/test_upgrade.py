@@ -159,7 +159,7 @@ def test_status_reports_an_available_upgrade() -> None:
     assert notices(cluster(OLD)) == notices(cluster({**NEW, "level": 6})) == []
 
 
-@pytest.mark.parametrize("changes", [{}, {"g0_2": {**NEW, "cluster_version": 4}}], ids=["0.6.0", "mixed"])
+@pytest.mark.parametrize("changes", [{}, {"g0_2": {**NEW, "level": 4}}], ids=["0.6.0", "mixed"])
 def test_a_cluster_below_the_floor_is_told_to_upgrade_and_is_raised_to_the_floor(changes: dict[str, Any]) -> None:
     fake = cluster({**OLD, "level": 4}, **changes)
     shown = run(shell_on(fake), "Status")[1]
