@@ -121,8 +121,9 @@ class FakeKv:
         return self._store(key, new)
 
     async def scan(
-        self, prefix=b"", *, after=None, limit=None, start=None, end=None, keys_only=False, skipped=None
+        self, prefix=b"", *, after=None, limit=None, start=None, end=None, reverse=False, keys_only=False, skipped=None
     ) -> AsyncIterator[tuple[bytes, Any]]:
+        assert not reverse
         await self._enter("scan", prefix)
         keys = sorted(key for key in self.data if key.startswith(prefix) and (after is None or key > after))
         for key in [key for key in keys if key >= (start or b"") and (end is None or key < end)][:limit]:
@@ -146,8 +147,8 @@ class FakeKv:
     async def incr(self, key: bytes, by: int = 1, **times: float | None) -> int:
         return await self.run_transaction(lambda txn: txn.incr(key, by, **times))
 
-    async def count(self, prefix=b"", *, progress=None) -> int:
-        return len([key async for key, _ in self.scan(prefix)])
+    async def count(self, prefix=b"", *, start=None, end=None, progress=None) -> int:
+        return len([key async for key, _ in self.scan(prefix, start=start, end=end)])
 
     async def delete_prefix(self, prefix=b"", *, all=False, progress=None) -> int:
         deleted = 0
@@ -307,8 +308,8 @@ class FakeTransaction:
         async for pair in FakeKv(self._data).scan(prefix, **options):
             yield pair
 
-    async def count(self, prefix: bytes) -> int:
-        return len([key async for key, _ in self.scan(prefix)])
+    async def count(self, prefix: bytes, *, start=None, end=None) -> int:
+        return len([key async for key, _ in self.scan(prefix, start=start, end=end)])
 
     async def delete_prefix(self, prefix=b"", *, all=False) -> int:
         return len([await self.delete(key) async for key, _ in self.scan(prefix)])

@@ -38,7 +38,7 @@ program()
     [
         ("raftkv.cli.interrupts", "raftkv_kv", ["get", "k"]),
         ("raftkv.cli.interpreter.programs", "raftkv_kv", ["get", "k"]),
-        ("raftkv.cli.kv.kv", "raftkv_kv", ["get", "k"]),
+        ("raftkv.cli.kv.strings", "raftkv_kv", ["get", "k"]),
         ("raftkv.client.kv", "raftkv_kv", ["get", "k"]),
         ("raftkv.cli.ctl.status.command", "raftkv_ctl", ["status"]),
         ("click", "raftkv", ["local", "status"]),

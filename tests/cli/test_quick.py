@@ -672,7 +672,7 @@ def test_repeated_ctrl_c_ends_a_command_whose_output_blocks(served: Served, line
 
 
 AT_EVERY_LINE = f"""{PATIENT}
-import itertools, signal, raftkv.cli.kv.kv, raftkv.cli.interpreter.programs, raftkv.cli.quick, raftkv.client.kv
+import itertools, signal, raftkv.cli.kv.strings, raftkv.cli.interpreter.programs, raftkv.cli.quick, raftkv.client.kv
 os.getpid = lambda: 0  # every run asks the same replicas
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # as scripts/start-quietly does
 

@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.cli.output.forms import PAIRS, VALUE, table, width_of
+from raftkv.cli.kv.strings import VALUE
+from raftkv.cli.output.forms import PAIRS, table, width_of
 from raftkv.cli.output.printers import FITTED_ROWS, Printer
 from raftkv.cli.output.results import Found, Pairs
 

@@ -8,12 +8,15 @@ from contextlib import AsyncExitStack, aclosing, closing
 from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
-from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_bytes
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option
+from raftkv.cli.interpreter.options import OUTPUT, SNAPSHOT
 from raftkv.cli.kv.key_hints import hint_at_glob
-from raftkv.cli.kv.sources import FILE_OPTIONS
+from raftkv.cli.kv.sources import COMPARED_FILE, FILE_OPTIONS
 from raftkv.cli.output.differences import DIFFERENCES, DIFFERENT_KEYS, Difference, summary_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Lines, Result
+from raftkv.cli.settings.credentials import context_session
+from raftkv.client.ranges.comparing import Side, is_equal, matches
 from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -23,19 +26,20 @@ if TYPE_CHECKING:
 
 async def diff(session: Session, call: Call) -> Result:
     """Return what would turn the keys of PREFIX into those of the other side."""
-    has_other = len(call.words) == 2 or "other_context" in call.options
-    if has_other == ("file" in call.options):
+    path = call.get(COMPARED_FILE)
+    has_other = len(call.words) == 2 or OTHER_CONTEXT in call.options
+    if has_other == (path is not None):
         raise UsageError("Diff compares PREFIX either with OTHER or --other-context NAME, or with --file PATH")
-    if has_other and (given := [option for option in FILE_OPTIONS if option.key in call.options]):
+    if has_other and (given := [option for option in FILE_OPTIONS if option in call.options]):
         raise UsageError(f"Diff takes {given[0].names[-1]} only with --file")
 
     async def differences() -> AsyncIterator[Difference | str]:
         counts: Counter[str] = Counter()
-        async with aclosing(_with_prefix(session, call) if has_other else _with_file(session, call)) as found:
+        async with aclosing(_with_prefix(session, call) if path is None else _with_file(session, call, path)) as found:
             async for difference in found:
                 counts[difference.change] += 1
                 yield difference
-        if call.options.get("output", session.settings.output) != "table":
+        if call.get(OUTPUT, session.settings.output) != "table":
             return
         if counts:
             yield summary_of(counts)
@@ -47,16 +51,13 @@ async def diff(session: Session, call: Call) -> Result:
 
 async def _snapshot(stack: AsyncExitStack, session: Session, call: Call) -> Collections:
     return session.collections(
-        call.options, await stack.enter_async_context(session.reader({**call.options, "snapshot": True}))
+        call.options, await stack.enter_async_context(session.reader(call.options.with_value(SNAPSHOT, True)))
     )
 
 
 async def _with_prefix(session: Session, call: Call) -> AsyncGenerator[Difference, None]:
-    from raftkv.cli.settings.credentials import context_session
-    from raftkv.client.ranges.comparing import Side, is_equal, matches
-
     async with AsyncExitStack() as stack:
-        name = call.options.get("other_context")
+        name = call.get(OTHER_CONTEXT)
         other = session if name is None else context_session(session, name)
         if other is not session:
             stack.push_async_callback(other.close)
@@ -77,36 +78,30 @@ async def _with_prefix(session: Session, call: Call) -> AsyncGenerator[Differenc
                     yield Difference(*match)
 
 
-async def _with_file(session: Session, call: Call) -> AsyncGenerator[Difference, None]:
+async def _with_file(session: Session, call: Call, path: bytes) -> AsyncGenerator[Difference, None]:
     from raftkv.cli.kv.sorted_source import SortedSource
-    from raftkv.client.ranges.comparing import Side
 
     async with AsyncExitStack() as stack:
-        source = stack.enter_context(
-            closing(await SortedSource.load(session, call, call.options["file"], call.words[0]))
-        )
+        source = stack.enter_context(closing(await SortedSource.load(session, call, path, call.words[0])))
         stored = Side.scanned(await _snapshot(stack, session, call), source.prefix)
         async for difference in await stack.enter_async_context(aclosing(source.differences(stored))):
             yield difference
 
 
+OTHER_CONTEXT = Option(
+    ("--other-context",),
+    "read OTHER, by default the same prefix, from this context's cluster",
+    str,
+    "CONTEXT",
+    variable=False,
+)
+KEYS_ONLY = Flag(("--keys",), "print only the keys that differ, not their values", variable=False, forms=DIFFERENT_KEYS)
 DIFF = Command(
     "Diff",
     "compare PREFIX with another prefix, cluster or file",
     diff,
     (Argument("PREFIX", completes="keys"), Argument("OTHER", required=False, completes="keys")),
-    (
-        Option(
-            ("--other-context",),
-            "read OTHER, by default the same prefix, from this context's cluster",
-            str,
-            "CONTEXT",
-            variable=False,
-        ),
-        Option(("--file",), "compare with a file or directory, read as by Import", parse_bytes, "PATH", variable=False),
-        Flag(("--keys",), "print only the keys that differ, not their values", variable=False, forms=DIFFERENT_KEYS),
-        *FILE_OPTIONS,
-    ),
+    (OTHER_CONTEXT, COMPARED_FILE, KEYS_ONLY, *FILE_OPTIONS),
     "Compares the keys after their prefixes, in a snapshot of each cluster. The exit code is 0 if the sides are\n"
     "equal, 9 if not, and 4 if neither of two prefixes has a key. In a pipe, prints `- KEY<TAB>VALUE` for PREFIX\n"
     "and `+ KEY<TAB>VALUE` for the other side, escaped as by Scan. A terminal shows the changed lines.\n"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING
@@ -13,6 +12,7 @@ from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import escape_bytes, show_word
 from raftkv.cli.kv.key_hints import hint_at_absent_key, hint_at_glob
 from raftkv.cli.kv.ranges import partial_failure
+from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.output.forms import OK, Forms, json_bytes, printable
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
@@ -29,15 +29,11 @@ if TYPE_CHECKING:
 async def copy_keys(session: Session, call: Call) -> Result:
     """Copy or move a key, or all keys with a prefix."""
     copy = _copy_of(session, call)
-    if not call.options.get("bare_prefix"):
+    if not call.get(BARE_PREFIX):
         await _check_separators(session, call, copy)
-    if call.options.get("dry_run"):
+    if call.get(DRY_RUN):
         return Lines(_planned(session, call, copy))
-    number = (
-        await _in_batches(session, call, copy)
-        if call.options.get("batches")
-        else len(await _atomic(session, call, copy))
-    )
+    number = await _in_batches(session, call, copy) if call.get(BATCHES) else len(await _atomic(session, call, copy))
     return Done({"moved" if copy.moves else "copied": number})
 
 
@@ -62,15 +58,15 @@ async def _check_separators(session: Session, call: Call, copy: Copy) -> None:
 def _copy_of(session: Session, call: Call) -> Copy:
     from raftkv.client.txn.copying import Copy
 
-    name, (source, target), option = call.command.name, call.words, call.options.get
+    name, (source, target) = call.command.name, call.words
     if (empty := database_prefix(call)) in (source, target):
         raise UsageError(f"{name}: {'FROM' if source == empty else 'TO'} is empty")
-    if option("batches") and not option("recursive"):
+    if call.get(BATCHES) and not call.get(RECURSIVE):
         raise UsageError(f"{name} takes --batches only with --recursive")
-    if option("batches") and session.in_transaction:
+    if call.get(BATCHES) and session.in_transaction:
         raise UsageError(f"{name} --batches is not allowed inside a transaction")
     try:
-        return Copy.of(source, target, bool(option("recursive")), bool(option("overwrite")), moves=name == "Mv")
+        return Copy.of(source, target, call.get(RECURSIVE), call.get(OVERWRITE), moves=name == "Mv")
     except BadRequest as error:
         raise UsageError(f"{name}: {error}") from None
 
@@ -79,7 +75,7 @@ async def _atomic(session: Session, call: Call, copy: Copy) -> list[Step]:
     from raftkv.client.txn.copying import IN_BATCHES
 
     kv, txn = session.kv(call.options), session.open_transaction(call.options)
-    dry_run = bool(call.options.get("dry_run"))
+    dry_run = call.get(DRY_RUN)
     try:
         if txn is None:
             steps = await kv.run_transaction(lambda txn: copy.within(txn, dry_run=dry_run))
@@ -125,10 +121,8 @@ async def _in_batches(session: Session, call: Call, copy: Copy) -> int:
 
         batches = BatchedCopy(kv, copy, note_done)
         try:
-            await batches.run()
-        except asyncio.CancelledError:
-            session.interrupt_advice = resume_advice()
-            raise
+            with advice_when_cancelled(session, resume_advice):
+                await batches.run()
         except TargetExists as error:
             raise LocalFailure(f"{call}: {_exists(error)}; {resume_advice()}") from None
         except TooLarge as error:
@@ -147,7 +141,7 @@ async def _planned(session: Session, call: Call, copy: Copy) -> AsyncIterator[St
     from raftkv.client.ranges.copying import BatchedCopy
 
     number = 0
-    if call.options.get("batches"):
+    if call.get(BATCHES):
         try:
             async with aclosing(BatchedCopy(session.kv(call.options), copy).steps()) as steps:
                 async for step in steps:
@@ -173,13 +167,13 @@ _COUNTED = Forms(
     terminal=lambda done: [f"{count(number, 'key')} {verb}" for verb, number in done.fields.items()],
 )
 _ARGUMENTS = (Argument("FROM", completes="keys"), Argument("TO", completes="keys"))
-_OPTIONS = (
-    Flag(("-r", "--recursive"), "FROM and TO are prefixes: take all keys that begin with FROM", variable=False),
-    Flag(("--overwrite",), "replace targets that exist", variable=False),
-    Flag(("--bare-prefix",), "accept a FROM or TO that seems to lack its final / or :", variable=False),
-    Flag(("--batches",), "with --recursive: take any number of keys, in resumable batches", variable=False),
-    Flag(("--dry-run",), "print each key and its target; write nothing", variable=False, forms=_STEPS),
-)
+RECURSIVE = Flag(("-r", "--recursive"), "FROM and TO are prefixes: take all keys that begin with FROM", variable=False)
+OVERWRITE = Flag(("--overwrite",), "replace targets that exist", variable=False)
+BARE_PREFIX = Flag(("--bare-prefix",), "accept a FROM or TO that seems to lack its final / or :", variable=False)
+BATCHES = Flag(("--batches",), "with --recursive: take any number of keys, in resumable batches", variable=False)
+DRY_RUN = Flag(("--dry-run",), "print each key and its target; write nothing", variable=False, forms=_STEPS)
+
+_OPTIONS = (RECURSIVE, OVERWRITE, BARE_PREFIX, BATCHES, DRY_RUN)
 
 COPY_COMMANDS = (
     Command(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -12,13 +12,17 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_bytes
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.key_hints import about_escapes, hint_at_escapes, hint_at_glob, looks_escaped
-from raftkv.cli.kv.options import BOUNDS, IF_VERSION, KEYS_IN_FLIGHT, bounds_of, check_if_version
+from raftkv.cli.kv.options import FROM, IF_VERSION, KEYS_IN_FLIGHT, TO, check_if_version, has_bounds
 from raftkv.cli.kv.ranges import count_range, partial_failure, sample_keys
+from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.undo.deletions import preview_undo, with_undo_hint, with_undo_hint_for_keys
-from raftkv.cli.output.forms import DELETION
+from raftkv.cli.output.forms import OK, Forms
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
 from raftkv.cli.output.results import Done, Previewed, Result, count
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.values import as_keys
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
@@ -28,11 +32,11 @@ _KEY_ADVICE = "use --prefix without the *, or put -- before it if it is a key"
 
 async def delete(session: Session, call: Call) -> Result:
     """Remove keys."""
-    if call.options.keys() & {"prefix", "all", "from", "to"}:
+    if PREFIX in call.options or call.get(ALL) or has_bounds(call):
         return await delete_prefix(session, call)
     if not call.words:
         raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
-    if_version = call.options.get("if_version")
+    if_version = call.get(IF_VERSION)
     if if_version is not None and len(call.words) > 1:
         raise UsageError("Delete --if-version takes one key; for several, use one Delete each in a transaction")
     txn = session.open_transaction(call.options)
@@ -63,9 +67,6 @@ async def delete(session: Session, call: Call) -> Result:
         await delete_one(call.words[0])
         check_patterns()
         return with_undo_hint_for_keys(session, call, Done({"existed": bool(deleted)}), deleted)
-    from raftkv.client.tasks import gather_ordered
-    from raftkv.client.values import as_keys
-
     keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
     await gather_ordered((delete_one(key) for key in keys), KEYS_IN_FLIGHT)
     check_patterns()
@@ -85,8 +86,8 @@ async def preview_prefix_deletion(session: Session, call: Call) -> Result:
         else (f"there {'is' if number == 1 else 'are'} {count(number, 'key')} in total")
     )
     reader = session.open_transaction(call.options) or session.kv(call.options)
-    sample = f": {await sample_keys(reader, prefix, **bounds_of(call))}" if number else ""
-    note(f"{session.settings.program}: {keys}{' (within the bounds)' if bounds_of(call) else ''}{sample}")
+    sample = f": {await sample_keys(reader, prefix, call.get(FROM), call.get(TO))}" if number else ""
+    note(f"{session.settings.program}: {keys}{' (within the bounds)' if has_bounds(call) else ''}{sample}")
     if number == 0:
         _refuse_pattern(call, prefix, "omit the *")
         hint_at_glob(session, prefix, suggest=False)
@@ -99,15 +100,13 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     prefix = _prefix_to_delete(call)
     txn = session.open_transaction(call.options)
     if txn is not None:
-        if not (deleted := await txn.delete_prefix(**_selection(call, prefix))):
+        if not (deleted := await _delete_range(txn.delete_prefix, call, prefix)):
             _refuse_pattern(call, prefix, "omit the *")
         return Done({"deleted": deleted})
     return await with_undo_hint(session, call, prefix, partial(_delete_in_batches, session, call, prefix))
 
 
 async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Done:
-    from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
-
     client, deleted = session.kv(call.options), 0
 
     def resume_advice() -> str:
@@ -121,10 +120,8 @@ async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Don
             show(number, "")
 
         try:
-            deleted = await client.delete_prefix(progress=note_deleted, **_selection(call, prefix))
-        except asyncio.CancelledError:
-            session.interrupt_advice = resume_advice()
-            raise
+            with advice_when_cancelled(session, resume_advice):
+                deleted = await _delete_range(partial(client.delete_prefix, progress=note_deleted), call, prefix)
         except RaftKVError as failure:
             is_refused = isinstance(failure, Denied | NotAuthenticated) and not deleted
             raise partial_failure(session, call, failure, "" if is_refused else resume_advice()) from None
@@ -134,9 +131,12 @@ async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Don
     return Done({"deleted": deleted})
 
 
-def _selection(call: Call, prefix: bytes) -> dict[str, Any]:
-    """Return the arguments of the SDK's `delete_prefix`, which refuses an empty prefix."""
-    return {"prefix": prefix, **bounds_of(call)} if prefix else bounds_of(call) or {"all": True}
+def _delete_range(delete_prefix: Callable[..., Awaitable[int]], call: Call, prefix: bytes) -> Awaitable[int]:
+    """Call the SDK's `delete_prefix`, which refuses an empty prefix."""
+    if not has_bounds(call):
+        return delete_prefix(prefix) if prefix else delete_prefix(all=True)
+    start, end = call.get(FROM), call.get(TO)
+    return delete_prefix(prefix, start=start, end=end) if prefix else delete_prefix(start=start, end=end)
 
 
 def _refuse_pattern(call: Call, text: bytes, advice: str) -> None:
@@ -152,45 +152,53 @@ def _refuse_pattern(call: Call, text: bytes, advice: str) -> None:
 
 def _prefix_to_delete(call: Call) -> bytes:
     """Return the prefix of a Delete of a range. Raise UsageError if it also selects keys otherwise."""
-    if "all" in call.options and (call.words or call.options.keys() & {"prefix", "from", "to", "if_version"}):
+    if call.get(ALL) and (call.words or any(option in call.options for option in (PREFIX, FROM, TO, IF_VERSION))):
         raise UsageError("Delete --all deletes all keys, so it takes no KEY, --prefix, --from, --to or --if-version")
     if call.words:
         raise UsageError("Delete takes either keys, or --prefix, --from and --to")
-    if "if_version" in call.options:
+    if IF_VERSION in call.options:
         raise UsageError("Delete takes --if-version only with a key")
-    return bytes(call.options.get("prefix", b""))
+    return call.get(PREFIX, b"")
+
+
+def _deletion_line(done: Done) -> list[str]:
+    number = done.fields.get("deleted", done.fields.get("existed"))
+    return ["OK" if number is None else f"{count(int(number), 'key')} deleted"]
+
+
+DELETION = Forms(plain=OK.plain, json=OK.json, terminal=_deletion_line)
+"""How Delete reports its result. A transaction deletes without reading, so it has no number to show."""
 
 
 _DANGER = "these keys will be permanently deleted"
-_PREFIX_OPTIONS = (
-    Option(
-        ("--prefix",),
-        "delete all keys that begin with P; reports their number and prompts on a terminal, otherwise requires --yes",
-        parse_bytes,
-        "P",
-        variable=False,
-        completes="keys",
-        danger=_DANGER,
-        preview=preview_prefix_deletion,
-        if_empty="delete all keys; write `Delete --all` if that is meant, or only --from and --to for a range",
-    ),
-    Flag(
-        ("--all",),
-        "delete all keys, in all Redis databases unless --db selects one; prompts like --prefix",
-        variable=False,
-        danger="all keys will be permanently deleted",
-        preview=preview_prefix_deletion,
-    ),
-    Flag(("--yes",), "skip the confirmation prompt of --prefix, --all, --from and --to", variable=False),
-    *(replace(bound, danger=_DANGER, preview=preview_prefix_deletion) for bound in BOUNDS),
+PREFIX = Option(
+    ("--prefix",),
+    "delete all keys that begin with P; reports their number and prompts on a terminal, otherwise requires --yes",
+    parse_bytes,
+    "P",
+    variable=False,
+    completes="keys",
+    danger=_DANGER,
+    preview=preview_prefix_deletion,
+    if_empty="delete all keys; write `Delete --all` if that is meant, or only --from and --to for a range",
 )
+ALL = Flag(
+    ("--all",),
+    "delete all keys, in all Redis databases unless --db selects one; prompts like --prefix",
+    variable=False,
+    danger="all keys will be permanently deleted",
+    preview=preview_prefix_deletion,
+)
+YES = Flag(("--yes",), "skip the confirmation prompt of --prefix, --all, --from and --to", variable=False)
+
+_BOUNDS = tuple(replace(bound, danger=_DANGER, preview=preview_prefix_deletion) for bound in (FROM, TO))
 
 DELETE = Command(
     "Delete",
     "delete KEYs, or all keys with a --prefix",
     delete,
     (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
-    (*_PREFIX_OPTIONS, IF_VERSION),
+    (PREFIX, ALL, YES, *_BOUNDS, IF_VERSION),
     "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
     "A missing key is not an error, but the exit code is 4 if it, or a prefix without keys, ends with * or has an\n"
     "escape such as \\xff. Outside a transaction, deleting several keys is not atomic.\n"

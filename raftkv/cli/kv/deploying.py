@@ -1,11 +1,10 @@
 """`Import --atomic` and `--prune`, which compare the source with the cluster and write only what differs.
 
-The entries of these options are in `importing.py`, which imports this module only when one of them is given.
+`importing.py` imports this module only when one of these options is given.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, closing
@@ -16,11 +15,16 @@ import msgpack
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.confirmation import DANGER
 from raftkv.cli.interpreter.databases import database_prefix
+from raftkv.cli.interpreter.options import NO_OPTIONS, Named
 from raftkv.cli.interpreter.words import WORDS_SHOWN, show_word, show_words
 from raftkv.cli.kv.bulk_writes import ELEMENT_BYTES
+from raftkv.cli.kv.import_options import ALL, ATOMIC, BARE_PREFIX, DRY_RUN, FROM_LINE, OVERWRITE, PREFIX, PRUNE, YES
 from raftkv.cli.kv.ranges import partial_failure
+from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.sorted_source import SortedSource
+from raftkv.cli.kv.sources import SKIP_REFUSED
 from raftkv.cli.kv.undo.deletions import preview_undo, with_undo_hint
 from raftkv.cli.output.differences import ADDED, CHANGED, REMOVED, Difference, summary_of
 from raftkv.cli.output.printers import note
@@ -45,19 +49,24 @@ PLAINLY = "no transaction can write a collection of this size: first import it w
 KEYS_PER_READ = 100
 """--atomic reads the stored values in steps, so that it stops early if the transaction becomes too large."""
 
+SOURCE: Named[SortedSource | None] = Named("source", None)
+"""The source as the preview has read it."""
+SPARES_ALL = Named("spares_all", False)
+"""The preview has found nothing to delete, so the user hasn't confirmed any deletion."""
+
 
 async def deploy(session: Session, call: Call) -> Result:
     """Make the stored keys equal to the source's."""
-    if call.options.get("dry_run"):
+    if call.get(DRY_RUN):
         return Lines(_planned(session, call))
     if _prunes(call):
-        return await with_undo_hint(session, call, call.options.get("prefix", b""), lambda: _deploy(session, call))
+        return await with_undo_hint(session, call, call.get(PREFIX, b""), lambda: _deploy(session, call))
     return await _deploy(session, call)
 
 
 async def _deploy(session: Session, call: Call) -> Done:
-    with closing(call.options.get("source") or await _load(session, call)) as source:
-        if call.options.get("atomic"):
+    with closing(call.get(SOURCE) or await _load(session, call)) as source:
+        if call.get(ATOMIC):
             counts = Counter(each.change for each in await _atomic(session, call, source))
         else:
             counts = await _in_batches(session, call, source)
@@ -78,32 +87,34 @@ async def preview_pruning(session: Session, call: Call) -> Result:
             counts[each.change] += 1
             if len(samples[each.change]) <= WORDS_SHOWN:
                 samples[each.change].append(source.prefix + each.name)
-    replaces = counts[CHANGED] and not call.options.get("overwrite")
+    previewed = NO_OPTIONS.with_value(SOURCE, source)
+    replaces = counts[CHANGED] and not call.get(OVERWRITE)
     if not counts[REMOVED] and not replaces:  # unconfirmed, so it must spare the keys that are written from now on
-        return Previewed({"source": source, "yes": True, "spares_all": True})
+        return Previewed(previewed.with_value(SPARES_ALL, True).with_value(YES, True))
     if replaces:
         other = f"the source has other values for {count(counts[CHANGED], 'key')}"
         note(f"{session.settings.program}: {other}: {show_words(samples[CHANGED])}")
     if not counts[REMOVED]:
-        return Previewed({"source": source, "spares_all": True, "overwrite": True, "danger": "they will be replaced"})
+        replacing = previewed.with_value(SPARES_ALL, True).with_value(OVERWRITE, True)
+        return Previewed(replacing.with_value(DANGER, "they will be replaced"))
     lacks = f"the source lacks {count(counts[REMOVED], 'key')}"
     lacks += f" with the prefix {show_word(source.prefix)}" if source.prefix else ""
     note(f"{session.settings.program}: {lacks}: {show_words(samples[REMOVED])}")
-    return Previewed({"source": source, **await preview_undo(session, call, source.prefix)})
+    return Previewed(previewed | await preview_undo(session, call, source.prefix))
 
 
 async def _load(session: Session, call: Call) -> SortedSource:
-    prefix, prunes = call.options.get("prefix", b""), call.options.get("prune")
-    if prunes and (prefix == database_prefix(call)) != bool(call.options.get("all")):
+    prefix, prunes = call.get(PREFIX, b""), call.get(PRUNE)
+    if prunes and (prefix == database_prefix(call)) != call.get(ALL):
         raise UsageError("Import --prune needs either a --prefix that is not empty, or --all to prune all keys")
-    if prunes and prefix and not prefix.endswith(DELIMITERS) and not call.options.get("bare_prefix"):
+    if prunes and prefix and not prefix.endswith(DELIMITERS) and not call.get(BARE_PREFIX):
         raise UsageError(
             f"Import --prune would also delete keys such as {show_word(prefix + b'2/KEY')}, because the --prefix "
             "doesn't end with / or :; add the separator, or --bare-prefix if you mean that"
         )
-    if prunes and call.options.get("skip_refused"):
+    if prunes and call.get(SKIP_REFUSED):
         raise UsageError("Import takes --prune or --skip-refused, not both: --prune would delete the skipped keys")
-    if "from_line" in call.options:
+    if FROM_LINE in call.options:
         raise UsageError("Import takes --from-line only without --atomic and --prune, which need the whole source")
 
     async def check(part: SortedSource) -> None:
@@ -111,9 +122,7 @@ async def _load(session: Session, call: Call) -> SortedSource:
         await session.kv(call.options).run_transaction(lambda txn: _changes(txn, part, prunes=False))
 
     try:
-        source = await SortedSource.load(
-            session, call, call.words[0], prefix, check if call.options.get("atomic") else None
-        )
+        source = await SortedSource.load(session, call, call.words[0], prefix, check if call.get(ATOMIC) else None)
     except TooLarge as error:
         raise _too_large(call, error) from None
     if prunes and not source.pairs:
@@ -124,11 +133,11 @@ async def _load(session: Session, call: Call) -> SortedSource:
 
 
 def _prunes(call: Call) -> bool:
-    return bool(call.options.get("prune")) and not call.options.get("spares_all")
+    return call.get(PRUNE) and not call.get(SPARES_ALL)
 
 
 def _may_replace(call: Call) -> bool:
-    return _prunes(call) or bool(call.options.get("overwrite"))
+    return _prunes(call) or call.get(OVERWRITE)
 
 
 def _exists(call: Call, key: bytes, outcome: str) -> LocalFailure:
@@ -143,7 +152,7 @@ def _differences(session: Session, call: Call, source: SortedSource) -> AsyncGen
 async def _planned(session: Session, call: Call) -> AsyncIterator[Difference]:
     counts: Counter[str] = Counter()
     with closing(await _load(session, call)) as source:
-        if call.options.get("atomic"):
+        if call.get(ATOMIC):
             for difference in await _atomic(session, call, source):
                 counts[difference.change] += 1
                 yield difference
@@ -161,7 +170,7 @@ async def _planned(session: Session, call: Call) -> AsyncIterator[Difference]:
 async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Difference]:
     async def body(txn: Transaction) -> list[Difference]:
         differences = await _changes(txn, source, prunes=_prunes(call))
-        dry_run, changed = bool(call.options.get("dry_run")), [each for each in differences if each.change == CHANGED]
+        dry_run, changed = call.get(DRY_RUN), [each for each in differences if each.change == CHANGED]
         if changed and not dry_run and not _may_replace(call):
             raise _exists(call, source.prefix + changed[0].name, "nothing was stored")
         _write(txn, source, differences, dry_run=dry_run)
@@ -246,12 +255,9 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
     writer = BatchWriter(partial(in_halves, store), await kv.shard_count())
     with progress(str(call), None) as show:
         try:
-            with bulk:
+            with advice_when_cancelled(session, resume_advice), bulk:
                 if await one_pass(deletes=False) and _prunes(call):
                     await one_pass(deletes=True)
-        except asyncio.CancelledError:
-            session.interrupt_advice = resume_advice()
-            raise
         except RaftKVError as error:
             if isinstance(cause := error.__cause__ or error, TooLarge):
                 cause.advice = PLAINLY

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction
+from raftkv.cli.kv.editor import edit, find_editor, keep
 from raftkv.cli.kv.expiry import expiry_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result
+from raftkv.protocol.errors import VersionMismatch
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
@@ -19,9 +21,6 @@ if TYPE_CHECKING:
 
 async def edit_value(session: Session, call: Call, environment: Mapping[str, str] = os.environ) -> Result:
     """Open a value in the editor, and store what was saved unless the key has changed meanwhile."""
-    from raftkv.cli.kv.editor import edit, find_editor, keep
-    from raftkv.protocol.errors import VersionMismatch
-
     (key,) = call.words
     txn, client = session.open_transaction(call.options), session.kv(call.options)
     editor = find_editor(environment)

@@ -6,19 +6,28 @@ The commands that write values share two helpers from here: `expiry_of` preserve
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction
-from raftkv.cli.output.forms import LIFETIME, OK_OR_MISSING
-from raftkv.cli.output.results import Done, Lifetime, Missing, Result
+from raftkv.cli.output.forms import Forms, json_bytes
+from raftkv.cli.output.results import Done, Missing, Outcome, Result
 from raftkv.protocol.durations import parse_lifetime
+from raftkv.protocol.errors import VersionMismatch
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
     from raftkv.client.txn.transaction import Transaction
     from raftkv.client.values import Value
+
+
+class Lifetime(Outcome, frozen=True):
+    """What Ttl returns for a key that exists: its remaining TTL. `ttl_s` is None if it never expires."""
+
+    key: bytes
+    ttl_s: float | None
 
 
 def expiry_of(found: Value | None) -> dict[str, Any]:
@@ -55,8 +64,6 @@ async def persist(session: Session, call: Call) -> Result:
 
 
 async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None) -> Result:
-    from raftkv.protocol.errors import VersionMismatch
-
     try:
         if (txn := session.open_transaction(call.options)) is None:
             return Done({"version": await session.kv(call.options).expire(key, ttl_s)})
@@ -64,6 +71,35 @@ async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None)
     except VersionMismatch:
         return Missing(key)
     return Done()
+
+
+def ttl_text(ttl_s: float | None) -> str:
+    """Return a remaining TTL in seconds. It is rounded up, so an existing key never shows 0."""
+    return "-" if ttl_s is None else str(math.ceil(ttl_s))
+
+
+def _lifetime_line(result: Lifetime | Missing) -> list[str]:
+    return [] if isinstance(result, Missing) else [ttl_text(result.ttl_s)]
+
+
+def _lifetime_object(result: Lifetime | Missing) -> Mapping[str, Any]:
+    if isinstance(result, Missing):
+        return {"key": json_bytes(result.key), "exists": False}
+    return {"key": json_bytes(result.key), "exists": True, "ttl_s": result.ttl_s}
+
+
+LIFETIME = Forms(plain=_lifetime_line, json=_lifetime_object)
+"""How Ttl prints a key's remaining TTL. For a missing key it prints nothing."""
+
+
+def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
+    if isinstance(result, Missing):
+        return {"ok": False, "key": json_bytes(result.key), "exists": False}
+    return {"ok": True, **result.fields}
+
+
+OK_OR_MISSING = Forms(plain=lambda result: [] if isinstance(result, Missing) else ["OK"], json=_ok_object)
+"""How Expire and Persist report success. For a missing key they print nothing."""
 
 
 _KEY = Argument("KEY", completes="keys")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import shlex
 import stat
 import sys
 import time
@@ -32,17 +33,18 @@ from raftkv.cli.files.records import Unwritable
 from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_choice
 from raftkv.cli.interpreter.words import escape_exactly, show_word, unescape
 from raftkv.cli.kv.options import SNAPSHOT
+from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.output.forms import LINES, OK
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
 from raftkv.cli.output.results import Done, Lines, Result, count
+from raftkv.client.collections import AT_ONCE_ELEMENTS, CHUNK_ELEMENTS, Collections
 from raftkv.client.tasks import ReadAhead, gather_ordered
 from raftkv.client.values import Collection, Value
 from raftkv.protocol.errors import Conflict, Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
-    from raftkv.client.collections import Collections
     from raftkv.client.kv import RaftKV
     from raftkv.client.ranges.groups import Pair
 
@@ -64,19 +66,19 @@ SPOOLED_BYTES_MAX = 1 << 20
 async def export(session: Session, call: Call) -> Result:
     """Return the pairs whose keys begin with PREFIX, as lines that Import reads."""
     prefix = call.words[0] if call.words else b""
-    if call.options.get("snapshot") and call.options.get("no_snapshot"):
+    if call.get(SNAPSHOT) and call.get(NO_SNAPSHOT):
         raise UsageError("Export takes --snapshot or --no-snapshot, not both")
-    if "directory" in call.options:
-        return await _to_directory(session, call, prefix, call.options["directory"])
+    if (path := call.get(TO_DIRECTORY)) is not None:
+        return await _to_directory(session, call, prefix, path)
     session.kv(call.options)  # a missing cluster is reported before the header is printed
-    form = call.options.get("format")
+    form = call.get(FORMAT)
     lines = _from_reader(session, call, prefix, form, ENCODERS[form]) if form else _framed(session, call, prefix)
-    return Lines(lines, reads_snapshot=not call.options.get("no_snapshot"))
+    return Lines(lines, reads_snapshot=not call.get(NO_SNAPSHOT))
 
 
 async def _framed(session: Session, call: Call, prefix: bytes) -> AsyncIterator[bytes]:
     """The header comes before any request, so that an export that fails at once doesn't look like an empty file."""
-    yield encode_export_header(call.options.get("after"))
+    yield encode_export_header(call.get(AFTER))
     number = 0
     async with aclosing(_from_reader(session, call, prefix, "jsonl", encode_jsonl)) as parts:
         async for lines in parts:
@@ -86,7 +88,7 @@ async def _framed(session: Session, call: Call, prefix: bytes) -> AsyncIterator[
 
 
 async def _to_directory(session: Session, call: Call, prefix: bytes, path: Path) -> Done:
-    if "format" in call.options:
+    if FORMAT in call.options:
         raise UsageError("Export takes --format or --directory, not both")
     shown = show_word(os.fsencode(path))
     try:
@@ -104,7 +106,7 @@ async def _from_reader(
     session: Session, call: Call, prefix: bytes, form: str, encode: Encode
 ) -> AsyncGenerator[bytes, None]:
     async with AsyncExitStack() as stack:
-        reader = session.reader({**call.options, "snapshot": not call.options.get("no_snapshot")})
+        reader = session.reader(call.options.with_value(SNAPSHOT, not call.get(NO_SNAPSHOT)))
         try:
             kv = await stack.enter_async_context(reader)
         except (Denied, NotAuthenticated):
@@ -122,14 +124,17 @@ async def _exported(
 ) -> AsyncGenerator[bytes, None]:
     omitted = prefix if form in _RELATIVE else b""
     outcome = "nothing was written" if form == DIRECTORY else "the output is incomplete"
-    last: bytes | None = call.options.get("after")
+    last = call.get(AFTER)
     number = size_bytes = skipped = refused = 0
-    skips = bool(call.options.get("skip_collections"))
-    expiry = _no_expiry if call.options.get("drop_ttls") else expiry_in_files
+    skips = call.get(SKIP_COLLECTIONS)
+    expiry = _no_expiry if call.get(DROP_TTLS) else expiry_in_files
     size_bytes_max = DOCUMENT_BYTES_MAX if form == "env" else math.inf
     if form == "text":
         yield TEXT_HEADER
-    with progress(str(call), None, counted=False, wanted=form == DIRECTORY or _is_file(sys.stdout)) as show:
+    with (
+        progress(str(call), None, counted=False, wanted=form == DIRECTORY or _is_file(sys.stdout)) as show,
+        advice_when_cancelled(session, lambda: _resume_advice(call, last)),
+    ):
         try:
             client = session.collections(call.options, kv)
             async with aclosing(client.scan(prefix, after=last)) as pages, aclosing(ReadAhead(pages)) as ahead:
@@ -181,9 +186,6 @@ async def _exported(
                         raise failure
                     last, number = done, number + len(pairs)
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
-        except asyncio.CancelledError:
-            session.interrupt_advice = _resume_advice(call, last)
-            raise
         except Conflict as error:
             raise LocalFailure(
                 f"{call}: key {show_word(error.keys[0])} is too large for one read, and changed during each of "
@@ -208,7 +210,7 @@ def _skip(session: Session, call: Call, key: bytes, error: Unwritable, form: str
     """Report a key that the format can't represent. Raises LocalFailure unless the user has asked to skip it."""
     prefix = call.words[0] if call.words else b""
     problem = f"{call}: can't export key {show_word(key)} to {form}: {error}"
-    if not call.options.get("skip_refused"):
+    if not call.get(SKIP_REFUSED):
         lacks_slash = key.startswith(prefix + b"/") and prefix[-1:] not in (b"", b"/")
         advice = "--format jsonl can store any key, and --skip-refused skips such keys"
         raise LocalFailure(f"{problem}; {outcome}; {'end PREFIX with /' if lacks_slash else advice}")
@@ -243,8 +245,6 @@ async def _spool(client: Collections, key: bytes, found: Value | None, expiry: E
 
     The lines are buffered because printed ones could not be taken back for the next attempt.
     """
-    from raftkv.client.collections import AT_ONCE_ELEMENTS, CHUNK_ELEMENTS
-
     for attempt in range(ATTEMPTS_MAX):
         if attempt:
             await asyncio.sleep(PAUSE_S * (attempt - 1))
@@ -285,11 +285,9 @@ def _is_file(stream: TextIO | None) -> bool:
 
 
 def _resume_advice(call: Call, last: bytes | None) -> str:
-    import shlex
-
-    if "directory" in call.options:
+    if TO_DIRECTORY in call.options:
         return "nothing was written: start again"
-    if not call.options.get("no_snapshot"):
+    if not call.get(NO_SNAPSHOT):
         return "the output is incomplete: start again; only an export with --no-snapshot can be resumed"
     if last is None:
         return "no key was read: start again"
@@ -307,44 +305,55 @@ def _parse_directory(text: str) -> Path:
     return Path(text)
 
 
+FORMAT = Option(
+    ("--format",),
+    "write plain tsv, text, jsonl or env, without the header and the end record",
+    partial(parse_choice, choices=tuple(ENCODERS)),
+    "FORM",
+    variable=False,
+    choices=tuple(ENCODERS),
+)
+TO_DIRECTORY = Option(
+    ("--directory",),
+    "write one file per key into DIR, which must be new or empty",
+    _parse_directory,
+    "DIR",
+    variable=False,
+    forms=OK,
+)
+AFTER = Option(
+    ("--after",),
+    "export only keys after KEY, which uses tsv escapes",
+    parse_key,
+    "KEY",
+    variable=False,
+    completes="keys",
+)
+SKIP_COLLECTIONS = Flag(
+    ("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False
+)
+SKIP_REFUSED = Flag(
+    ("--skip-refused",), "list and skip the keys that env or --directory can't represent", variable=False
+)
+DROP_TTLS = Flag(("--drop-ttls",), "export keys that have a TTL as permanent keys", variable=False)
+NO_SNAPSHOT = Flag(
+    ("--no-snapshot",),
+    "read each key at its own time; this can be resumed, but may show half of a transaction",
+    variable=False,
+)
 EXPORT = Command(
     "Export",
     "print keys and values in a format that Import reads",
     export,
     (Argument("PREFIX", required=False, completes="keys"),),
     (
-        Option(
-            ("--format",),
-            "write plain tsv, text, jsonl or env, without the header and the end record",
-            partial(parse_choice, choices=tuple(ENCODERS)),
-            "FORM",
-            variable=False,
-            choices=tuple(ENCODERS),
-        ),
-        Option(
-            ("--directory",),
-            "write one file per key into DIR, which must be new or empty",
-            _parse_directory,
-            "DIR",
-            variable=False,
-            forms=OK,
-        ),
-        Option(
-            ("--after",),
-            "export only keys after KEY, which uses tsv escapes",
-            parse_key,
-            "KEY",
-            variable=False,
-            completes="keys",
-        ),
-        Flag(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
-        Flag(("--skip-refused",), "list and skip the keys that env or --directory can't represent", variable=False),
-        Flag(("--drop-ttls",), "export keys that have a TTL as permanent keys", variable=False),
-        Flag(
-            ("--no-snapshot",),
-            "read each key at its own time; this can be resumed, but may show half of a transaction",
-            variable=False,
-        ),
+        FORMAT,
+        TO_DIRECTORY,
+        AFTER,
+        SKIP_COLLECTIONS,
+        SKIP_REFUSED,
+        DROP_TTLS,
+        NO_SNAPSHOT,
         replace(SNAPSHOT, help="read from a consistent snapshot, which is the default"),
     ),
     "Without --format, Export keeps every key with its type and TTL. It prints jsonl between a header and an end\n"

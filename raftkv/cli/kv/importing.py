@@ -13,6 +13,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import AsyncExitStack, aclosing
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.json_collections import summary_of
 from raftkv.cli.files.records import Incomplete, Part, Record, Unreadable
@@ -21,18 +23,14 @@ from raftkv.cli.interpreter.command_table import (
     Argument,
     Call,
     Command,
-    Flag,
     InTransaction,
-    Option,
-    parse_bytes,
-    parse_count,
 )
 from raftkv.cli.interpreter.denials import for_command
 from raftkv.cli.kv.bulk_writes import BulkWrites, KeyExists
+from raftkv.cli.kv.import_options import ALL, ATOMIC, BARE_PREFIX, DRY_RUN, FROM_LINE, OVERWRITE, PREFIX, PRUNE, YES
 from raftkv.cli.kv.incoming import Incoming
+from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.sources import FILE_OPTIONS, Renaming, opened, unreadable
-from raftkv.cli.output.differences import DIFFERENCES_OR_OK
-from raftkv.cli.output.forms import PAIRS
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import Show, progress
 from raftkv.cli.output.results import Done, Pairs, Result, count
@@ -64,18 +62,18 @@ class Import:
         self._session = session
         self._call = call
         self._file = file
-        self._renaming = Renaming(call, call.options.get("prefix", b""))
-        self._from_line = call.options.get("from_line", 1)
+        self._renaming = Renaming(call, call.get(PREFIX, b""))
+        self._from_line = call.get(FROM_LINE, 1)
 
     async def connect(self) -> BulkWrites:
-        session, options = self._session, self._call.options
-        client, collections = session.kv(options), session.collections(options)
+        session, call = self._session, self._call
+        client, collections = session.kv(call.options), session.collections(call.options)
         writes = self.writes = BulkWrites(
             client, collections, self.incoming, await client.shard_count(), self._from_line - 1
         )
-        writes.overwrites = bool(options.get("overwrite"))
+        writes.overwrites = call.get(OVERWRITE)
         writes.may_scan = not session.may_be_restricted
-        writes.on_existing = self._report_existing if options.get("dry_run") else None
+        writes.on_existing = self._report_existing if call.get(DRY_RUN) else None
         writes.on_part = self.report
         return writes
 
@@ -146,13 +144,13 @@ class Import:
 
 async def import_file(session: Session, call: Call) -> Result:
     """Store the pairs in a file, or in standard input, and return how many there were."""
-    if not call.options.get("prune") and (given := [each for each in _PRUNE_SCOPES if call.options.get(each.key)]):
+    if not call.get(PRUNE) and (given := [each for each in (ALL, BARE_PREFIX) if call.get(each)]):
         raise UsageError(f"Import takes {given[0].names[0]} only with --prune")
-    if call.options.get("atomic") or call.options.get("prune"):
+    if call.get(ATOMIC) or call.get(PRUNE):
         from raftkv.cli.kv.deploying import deploy
 
         return await deploy(session, call)
-    if call.options.get("dry_run"):
+    if call.get(DRY_RUN):
         return Pairs(_first_pairs(session, call))
     session.kv(call.options)  # a missing cluster is reported before the source is read
     async with opened(session, call, call.words[0]) as (file, remarks):
@@ -160,13 +158,11 @@ async def import_file(session: Session, call: Call) -> Result:
         with progress(str(call), file.size_bytes, counted=False) as run.show:
             writes = await run.connect()
             try:
-                async with aclosing(run.run()) as steps:
-                    async for _ in steps:
-                        if writes.last is not None:
-                            run.report(writes.last)
-            except asyncio.CancelledError:
-                session.interrupt_advice = _resume_advice(run)
-                raise
+                with advice_when_cancelled(session, lambda: _resume_advice(run)):
+                    async with aclosing(run.run()) as steps:
+                        async for _ in steps:
+                            if writes.last is not None:
+                                run.report(writes.last)
             except UsageError:
                 raise
             except Exception as error:
@@ -190,9 +186,9 @@ async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[byte
     async with opened(session, call, call.words[0]) as (file, remarks), AsyncExitStack() as stack:
         run, has_bar = Import(session, call, file, remarks), False
         try:
-            if not call.options.get("overwrite") and session.settings.controllers:
+            if not call.get(OVERWRITE) and session.settings.controllers:
                 await run.connect()
-            elif not call.options.get("overwrite"):
+            elif not call.get(OVERWRITE):
                 remarks.tell("no cluster is configured, so existing keys are not checked")
             async for records in await stack.enter_async_context(aclosing(run.run())):
                 for record in records[: max(0, DRY_RUN_PAIRS - number)]:
@@ -225,7 +221,7 @@ def _failure(session: Session, call: Call, run: Import, error: Exception) -> Loc
     assert run.writes is not None
     if isinstance(error, KeyExists):
         advice = "--dry-run lists all such keys, and --overwrite replaces them"
-        if "from_line" in call.options:
+        if FROM_LINE in call.options:
             advice += "; if an earlier line has this key too, omit --from-line"
         return LocalFailure(f"{call}: {error.record.place}: {error}; other keys may be stored; {advice}")
     if isinstance(error, Unreadable | OSError):
@@ -253,54 +249,22 @@ def _resume_advice(run: Import) -> str:
     )
 
 
-_PRUNE_SCOPES = (
-    Flag(
-        ("--all",), "with --prune and no --prefix: delete all keys of the cluster that the source lacks", variable=False
-    ),
-    Flag(("--bare-prefix",), "with --prune: accept a --prefix that doesn't end with / or :", variable=False),
-)
-
 IMPORT: Command = Command(
     "Import",
     "load keys from a file, directory, Redis or - (stdin)",
     import_file,
     (Argument("PATH", completes="files"),),
     (
-        Flag(("--overwrite",), "replace keys that exist with another value or TTL", variable=False),
-        Flag(
-            ("--atomic",),
-            "write only the keys that differ, in one commit of at most 10,000 keys and 8 MiB",
-            variable=False,
-            forms=DIFFERENCES_OR_OK,
-        ),
-        Flag(
-            ("--prune",),
-            "write only the keys that differ, and delete the others with the --prefix; prompts like Delete --prefix",
-            variable=False,
-            danger="the keys that the source lacks will be permanently deleted",
-            preview=_preview_pruning,
-            forms=DIFFERENCES_OR_OK,
-        ),
-        *_PRUNE_SCOPES,
-        Flag(("--yes",), "skip the confirmation prompt of --prune", variable=False),
-        Flag(
-            ("--dry-run",),
-            "store nothing; list the keys that would stop the import, and print the first pairs, or with --atomic or "
-            "--prune the differences",
-            variable=False,
-            forms=PAIRS,
-        ),
+        OVERWRITE,
+        ATOMIC,
+        replace(PRUNE, preview=_preview_pruning),
+        ALL,
+        BARE_PREFIX,
+        YES,
+        DRY_RUN,
         *FILE_OPTIONS,
-        Option(
-            ("--prefix",),
-            "prepend P to every key",
-            parse_bytes,
-            "P",
-            variable=False,
-            if_empty="store the keys under their own names; omit it if that is meant",
-            completes="keys",
-        ),
-        Option(("--from-line",), "start at line N (the first line is 1)", parse_count, "N", variable=False),
+        PREFIX,
+        FROM_LINE,
     ),
     "Reads the output of Export, Scan, `etcdctl get -w json` and `consul kv export`, CSV and tab-separated tables,\n"
     "JSON lines, a JSON object or array, and .env, TOML and YAML files, optionally compressed with gzip or zstd.\n"

@@ -1,22 +1,27 @@
-"""Implements Locks: lists named locks and elections with their holders."""
+"""`Locks` lists named locks and elections with their holders."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
+from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, InTransaction, Option
+from raftkv.cli.kv.options import parse_wait
 from raftkv.cli.output.folding import fill
-from raftkv.cli.output.forms import Row, json_bytes, table, width_of
+from raftkv.cli.output.forms import Forms, Row, json_bytes, table, width_of
 from raftkv.cli.output.reports import clipped, key_cell
-from raftkv.cli.output.results import Survey, count
+from raftkv.cli.output.results import Result, Survey, count
 from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, holder_text, list_locks
 from raftkv.client.settings import age_text
 from raftkv.protocol.errors import Busy, Denied
-from raftkv.protocol.replies.locks import HeldLock, Stop
+from raftkv.protocol.replies.locks import SEARCH_MS_MAX, HeldLock, Stop
 
 if TYPE_CHECKING:
+    from raftkv.cli.interpreter.session import Session
     from raftkv.client.kv import RaftKV
 
+SEARCH_S_DEFAULT = 1.0
 NAME_COLUMNS_MAX = 72
 _HEADER = ("NAME", "KIND", "HOST", "PID", "PROGRAM", "USER", "AGE", "WAITERS")
 
@@ -26,6 +31,13 @@ class LockList(Survey, frozen=True):
 
     locks: Sequence[HeldLock]
     unsearched: Sequence[int]
+
+
+async def locks(session: Session, call: Call) -> Result:
+    search_s = call.get(SEARCH, SEARCH_S_DEFAULT)
+    if search_s * 1000 > SEARCH_MS_MAX:
+        raise UsageError(f"Locks: --search must be at most {SEARCH_MS_MAX // 60_000}m")
+    return await survey(session.kv(call.options), call.words[0] if call.words else b"", search_s)
 
 
 async def survey(kv: RaftKV, prefix: bytes, search_s: float) -> LockList:
@@ -141,3 +153,30 @@ def _lock_object(lock: HeldLock) -> dict[str, Any]:
         "waiters": lock.waiters,
         "watched_from": lock.watchers,
     }
+
+
+SEARCH = Option(
+    ("--search",),
+    "how long each group searches its expiring keys for the locks of dead holders",
+    parse_wait,
+    "TIME",
+    f"{SEARCH_S_DEFAULT:g}s",
+    variable=False,
+)
+
+LOCKS = Command(
+    "Locks",
+    "list named locks and elections, and their holders",
+    locks,
+    (Argument("PREFIX", required=False, completes="keys"),),
+    (SEARCH,),
+    details=(
+        "Shows the holder's host, process and user, the time since it acquired the lock, and the number of\n"
+        "waiters. Only locks whose keys you may read are listed.\n"
+        "Exits with 5 if a group's locks are missing. For the locks of transactions, see `raftkv-ctl Txns`."
+    ),
+    examples=("Locks", "Locks jobs/ -o json"),
+    forms=Forms(plain=lines, json=json_object),
+    in_transaction=InTransaction.BESIDE,
+    topic="Locks and elections",
+)

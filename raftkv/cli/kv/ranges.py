@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final
 
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.interpreter.command_table import (
@@ -19,10 +19,11 @@ from raftkv.cli.interpreter.command_table import (
     parse_count,
 )
 from raftkv.cli.interpreter.denials import for_command
-from raftkv.cli.interpreter.words import WORDS_SHOWN, WordError, show_word, show_words, unescape
+from raftkv.cli.interpreter.options import OUTPUT
+from raftkv.cli.interpreter.words import WORDS_SHOWN, WordError, escape_bytes, show_word, show_words, unescape
 from raftkv.cli.kv.key_hints import hint_at_glob, unescape_plain
-from raftkv.cli.kv.options import BOUNDS, SNAPSHOT, bounds_of, given
-from raftkv.cli.output.forms import KEYS, LINES, NUL_TERMINATED_KEYS, PAIRS, one_line_of
+from raftkv.cli.kv.options import FROM, SNAPSHOT, TO, has_bounds
+from raftkv.cli.output.forms import LINES, PAIRS, Forms, json_bytes, one_line_of, printable
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
 from raftkv.cli.output.results import Done, Lines, Pairs, Result, count
@@ -39,15 +40,13 @@ if TYPE_CHECKING:
 async def scan(session: Session, call: Call) -> Result:
     """Return the keys that begin with PREFIX, and their values, in key order."""
     prefix = call.words[0] if call.words else b""
-    option = call.options.get
-    if option("null") and option("format"):
+    if call.get(NULL) and call.get(FORMAT):
         raise UsageError("Scan takes --null or --format, not both")
     if prefix == b"-0" and not call.is_literal(0):
         raise UsageError("Scan has no option -0; for `xargs -0`, use --null, or put -- before -0 if it is the prefix")
-    bounds = {"limit": option("limit"), **bounds_of(call), **given(call, reverse="reverse")}
-    if "after" in call.options:
-        bounds["after"] = _as_printed(call, call.options["after"], option("output") or session.settings.output)
-    keys_only = bool(option("keys") or option("null"))
+    if (after := call.get(AFTER)) is not None:
+        after = _as_printed(call, after, call.get(OUTPUT) or session.settings.output)
+    keys_only = call.get(KEYS_ONLY) or call.get(NULL)
     skipped = 0
 
     def skip(key: bytes) -> None:
@@ -62,29 +61,38 @@ async def scan(session: Session, call: Call) -> Result:
         if skipped:
             advice = "`Scan --keys` lists keys of all types, and `Show KEY` prints one"
             note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
-        elif is_empty and call.options.keys().isdisjoint(("from", "to", "after")):  # else a bound may explain it
+        elif is_empty and not has_bounds(call) and after is None:  # else a bound may explain it
             hint_at_glob(session, prefix)
 
     async def read() -> AsyncIterator[Pair]:
         async with session.reader(call.options) as kv:
-            async for pair in (txn or kv).scan(prefix, keys_only=keys_only, skipped=skip, **bounds):
+            async for pair in (txn or kv).scan(
+                prefix,
+                keys_only=keys_only,
+                skipped=skip,
+                after=after,
+                limit=call.get(LIMIT),
+                start=call.get(FROM),
+                end=call.get(TO),
+                reverse=call.get(REVERSE),
+            ):
                 yield pair
 
     txn = session.open_transaction(call.options)
     pairs = with_notes(read())
-    if call.options.get("format"):
-        return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
-    return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
+    if call.get(FORMAT):
+        return Lines(_as_text(pairs, only_keys=call.get(KEYS_ONLY)))
+    return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if call.get(NULL) else pairs))
 
 
 def _as_printed(call: Call, key: bytes, output: str) -> bytes:
     """Return the key that this call would print as `key`."""
-    if call.options.get("format"):
+    if call.get(FORMAT):
         try:
             return unescape(key)
         except WordError as error:
             raise UsageError(f"--after: {error}") from None
-    return key if call.options.get("null") or output == "json" else unescape_plain(key)
+    return key if call.get(NULL) or output == "json" else unescape_plain(key)
 
 
 async def _without_nul(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
@@ -116,23 +124,27 @@ async def count_keys(session: Session, call: Call) -> Result:
     """Return how many keys begin with PREFIX."""
     prefix = call.words[0] if call.words else b""
     number = await count_range(session, call, prefix)
-    if number == 0 and not bounds_of(call):
+    if number == 0 and not has_bounds(call):
         hint_at_glob(session, prefix)
     return Done({"count": number})
 
 
 async def count_range(session: Session, call: Call, prefix: bytes) -> int:
+    start, end = call.get(FROM), call.get(TO)
     txn = session.open_transaction(call.options)
     async with session.reader(call.options) as kv:
         if txn is not None:
-            return await txn.count(prefix, **bounds_of(call))
+            return await txn.count(prefix, start=start, end=end)
         with progress(str(call), None) as show:
-            return await kv.count(prefix, progress=lambda number: show(number, ""), **bounds_of(call))
+            return await kv.count(prefix, progress=lambda number: show(number, ""), start=start, end=end)
 
 
-async def sample_keys(reader: RaftKV | Transaction, prefix: bytes, **bounds: Any) -> str:
+async def sample_keys(
+    reader: RaftKV | Transaction, prefix: bytes, start: bytes | None = None, end: bytes | None = None
+) -> str:
     """Return the first few keys of a range as text for a confirmation."""
-    return show_words([key async for key, _ in reader.scan(prefix, keys_only=True, limit=WORDS_SHOWN + 1, **bounds)])
+    pairs = reader.scan(prefix, keys_only=True, limit=WORDS_SHOWN + 1, start=start, end=end)
+    return show_words([key async for key, _ in pairs])
 
 
 def partial_failure(session: Session, call: Call, failure: Exception, advice: str) -> LocalFailure:
@@ -146,43 +158,56 @@ def partial_failure(session: Session, call: Call, failure: Exception, advice: st
     return LocalFailure(f"{call}: {text}" + (advice and f"; {advice}"), exit_code_of(error))
 
 
+_KEY: Final = 0
+"""The position of the key in a pair."""
+
+
+KEYS = Forms(
+    plain=lambda pair: [escape_bytes(pair[_KEY])],
+    json=lambda pair: {"key": json_bytes(pair[_KEY])},
+    table=lambda pair: [printable(pair[_KEY])],
+)
+"""How `Scan --keys` prints one key."""
+
+
+NUL_TERMINATED_KEYS = Forms(plain=lambda pair: [pair[_KEY]], json=None, terminator=b"\0")
+"""How `Scan --null` prints one key: unescaped, in all output formats."""
+
+
 _PREFIX = Argument("PREFIX", required=False, completes="keys")
+LIMIT = Option(("--limit",), "at most N pairs", parse_count, "N", variable=False)
+FORMAT = Option(
+    ("--format",),
+    "text: Export's lossless text format, which leaves non-ASCII letters unescaped",
+    partial(parse_choice, choices=("text",)),
+    "FORM",
+    variable=False,
+    choices=("text",),
+    forms=LINES,
+)
+NULL = Flag(
+    ("-z", "--null"),
+    "print only the keys, unescaped and NUL-terminated, for `xargs -0`",
+    variable=False,
+    forms=NUL_TERMINATED_KEYS,
+)
+KEYS_ONLY = Flag(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS)
+AFTER = Option(
+    ("--after",),
+    "continue after KEY, as this command prints it",
+    parse_bytes,
+    "KEY",
+    variable=False,
+    completes="keys",
+)
+REVERSE = Flag(("--reverse",), "in descending key order", variable=False)
 RANGE_COMMANDS = (
     Command(
         "Scan",
         "print the keys that begin with PREFIX, with values",
         scan,
         (_PREFIX,),
-        (
-            Option(("--limit",), "at most N pairs", parse_count, "N", variable=False),
-            Option(
-                ("--format",),
-                "text: Export's lossless text format, which leaves non-ASCII letters unescaped",
-                partial(parse_choice, choices=("text",)),
-                "FORM",
-                variable=False,
-                choices=("text",),
-                forms=LINES,
-            ),
-            Flag(
-                ("-z", "--null"),
-                "print only the keys, unescaped and NUL-terminated, for `xargs -0`",
-                variable=False,
-                forms=NUL_TERMINATED_KEYS,
-            ),
-            Flag(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
-            *BOUNDS,
-            Option(
-                ("--after",),
-                "continue after KEY, as this command prints it",
-                parse_bytes,
-                "KEY",
-                variable=False,
-                completes="keys",
-            ),
-            Flag(("--reverse",), "in descending key order", variable=False),
-            SNAPSHOT,
-        ),
+        (LIMIT, FORMAT, NULL, KEYS_ONLY, FROM, TO, AFTER, REVERSE, SNAPSHOT),
         "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"
         "escaped as \\xHH; `--format text` and `-o json` are lossless. Collections are skipped, and counted on\n"
         "standard error.\n"
@@ -204,7 +229,7 @@ RANGE_COMMANDS = (
         "print how many keys begin with PREFIX",
         count_keys,
         (_PREFIX,),
-        (*BOUNDS, SNAPSHOT),
+        (FROM, TO, SNAPSHOT),
         details="A collection is one key. The count is atomic only with --snapshot, or in a transaction.",
         examples=("Count", "Count user:", "Count user: --snapshot"),
         forms=one_line_of("{count}"),

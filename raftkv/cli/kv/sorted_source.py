@@ -23,7 +23,8 @@ from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.bulk_writes import other_expiry
 from raftkv.cli.kv.exporting import expiry_in_files
-from raftkv.cli.kv.sources import Renaming, keys_max, opened, unreadable
+from raftkv.cli.kv.import_options import PRUNE
+from raftkv.cli.kv.sources import STRIP_PREFIX, Renaming, keys_max, opened, unreadable
 from raftkv.cli.output.differences import Difference
 from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
@@ -96,7 +97,7 @@ class SortedSource:
         self._call = call
         self._redis_database: int | None = None
         self._typed_prefix = prefix.removeprefix(database_prefix(call))
-        self._are_all_doubled = bool(self._typed_prefix) and not call.options.get("strip_prefix")
+        self._are_all_doubled = bool(self._typed_prefix) and not call.get(STRIP_PREFIX)
         self._size_bytes = self._first_chunk = self._last_chunk = 0
         self._database = sqlite3.connect("")
         self._database.executescript(
@@ -123,7 +124,7 @@ class SortedSource:
         try:
             async with opened(session, call, name) as (file, remarks):
                 source.remarks, source._redis_database = remarks, file.database
-                if file.database and call.options.get("prune"):
+                if file.database and call.get(PRUNE):
                     raise Unreadable("--prune works only in database 0")
                 if file.database and file.database < len(PREFIXES):
                     source.prefix = PREFIXES[file.database] + prefix

@@ -21,16 +21,10 @@ from raftkv.cli.files.recognition import FORMATS, Stated
 from raftkv.cli.files.records import Incomplete, Record, Unavailable, Unreadable, Unsupported
 from raftkv.cli.files.remarks import OnRefusal, Refused, Remarks
 from raftkv.cli.files.tables import SEPARATORS
-from raftkv.cli.interpreter.command_table import (
-    AnyOption,
-    Call,
-    Flag,
-    Option,
-    parse_bytes,
-    parse_choice,
-)
+from raftkv.cli.interpreter.command_table import DATABASE, Call, Flag, Option, parse_bytes, parse_choice
 from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import show_word
+from raftkv.cli.kv.import_options import ATOMIC, DRY_RUN, FROM_LINE, PRUNE
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import count
 from raftkv.protocol.cluster_versions import DATABASES_PREFIX
@@ -57,10 +51,8 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
     def tell(text: str) -> None:
         note(f"{session.settings.program}: {_subject(call)}: {text}")
 
-    options, outcome = call.options, f"nothing was {'compared' if call.command.name == 'Diff' else 'stored'}"
-    on_refusal = (
-        OnRefusal.SKIP if options.get("skip_refused") else OnRefusal.LIST if options.get("dry_run") else OnRefusal.STOP
-    )
+    outcome = f"nothing was {'compared' if call.command.name == 'Diff' else 'stored'}"
+    on_refusal = OnRefusal.SKIP if call.get(SKIP_REFUSED) else OnRefusal.LIST if call.get(DRY_RUN) else OnRefusal.STOP
     async with AsyncExitStack() as stack:
         file: Source
         if _REDIS_URL.match(name):
@@ -74,7 +66,7 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
             await file.open()
         except (Unreadable, OSError) as error:
             raise unreadable(call, error, outcome) from None
-        if options.get("prune") and not (file.has_known_end or options.get("trust_end")):
+        if call.get(PRUNE) and not (file.has_known_end or call.get(TRUST_END)):
             problem = "nothing shows that the source is complete, and --prune would delete the keys that it lacks"
             advice = "use a whole export in the default format, or pass --trust-end"
             raise unreadable(call, Unreadable(f"{problem}: {advice}"), outcome)
@@ -84,12 +76,12 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
         if first is not None and on_refusal is OnRefusal.STOP:
             raise unreadable(call, first, outcome)
         tell(file.how)
-        is_id = options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
+        is_id = call.get(KEY_COLUMN, "") not in ("", "key")  # the "key" of an export may be empty
         remarks = Remarks(tell, skips_blank_keys=is_id, checks_keys=not file.has_distinct_keys, on_refusal=on_refusal)
         yield file, stack.enter_context(closing(remarks))
     if on_refusal is OnRefusal.LIST and (first := first or remarks.first_refused):
         refused = count(remarks.refused + remarks.incomplete, "key")
-        advice = "" if options.get("prune") else "; --skip-refused imports the rest"
+        advice = "" if call.get(PRUNE) else "; --skip-refused imports the rest"
         raise LocalFailure(f"{_subject(call)}: {refused} would be refused{advice}; {outcome}", _exit_code(first))
 
 
@@ -101,60 +93,59 @@ def _redis(session: Session, call: Call, url: bytes, tell: Callable[[str], None]
         raise LocalFailure(f"{_subject(call)}: this needs the package redis; {advice}")
     from raftkv.cli.kv.from_redis.source import RedisSource
 
-    is_preview = bool(call.options.get("dry_run"))
+    is_preview = call.get(DRY_RUN)
     return RedisSource(os.fsdecode(url), session.timeout_s(call.options), tell, allows_writes=is_preview)
 
 
 def _refuse_file_options(call: Call, reason: str) -> None:
-    if _stated(call)._replace(trusts_end=False) != Stated() or "from_line" in call.options:
+    if _stated(call)._replace(trusts_end=False) != Stated() or FROM_LINE in call.options:
         raise UsageError(
             f"{_subject(call)}: {reason}, so --format, --from-line and the other options for files don't apply"
         )
 
 
 def _refuse_hidden(call: Call) -> None:
-    if "hidden" in call.options:
+    if HIDDEN in call.options:
         raise UsageError(f"{_subject(call)}: --hidden applies only to a directory")
 
 
 def _source(call: Call, name: bytes, descriptor: int) -> PairFile | Directory:
-    options = call.options
     if name == b"-" or not stat.S_ISDIR(os.fstat(descriptor).st_mode):
         _refuse_hidden(call)
-        file = PairFile(descriptor, _stated(call), options.get("from_line", 1), None if name == b"-" else name)
+        file = PairFile(descriptor, _stated(call), call.get(FROM_LINE, 1), None if name == b"-" else name)
         file.keys_max = keys_max(call)
         return file
     _refuse_file_options(call, "a directory's files are read unchanged")
-    return Directory(name, options.get("hidden"), keys_max(call))
+    return Directory(name, call.get(HIDDEN), keys_max(call))
 
 
 def keys_max(call: Call) -> float:
     """Return how many keys the source may have."""
-    return TXN_KEYS_MAX if call.options.get("atomic") else math.inf
+    return TXN_KEYS_MAX if call.get(ATOMIC) else math.inf
 
 
 def _stated(call: Call) -> Stated:
     """Return the file's format as far as the options specify it."""
-    options, command = call.options, call.command.name
-    if options.get("header") and options.get("no_header"):
+    command = call.command.name
+    if call.get(HEADER) and call.get(NO_HEADER):
         raise UsageError(f"{command} takes --header or --no-header, not both")
-    header = True if options.get("header") else False if options.get("no_header") else None
-    names = options.get("key", ""), options.get("value", "")
-    whole_record = bool(options.get("record"))
-    if whole_record and "value" in options:
+    header = True if call.get(HEADER) else False if call.get(NO_HEADER) else None
+    names = call.get(KEY_COLUMN, ""), call.get(VALUE_COLUMN, "")
+    whole_record = call.get(RECORD)
+    if whole_record and VALUE_COLUMN in call.options:
         raise UsageError(f"{command} takes --value or --record, not both")
-    if whole_record and not options.get("key"):
+    if whole_record and not call.get(KEY_COLUMN):
         raise UsageError(f"{command} --record needs --key NAME: the column or JSON member that holds the keys")
-    strips_spaces = options["spaces"] == "strip" if "spaces" in options else None
+    strips_spaces = call.get(SPACES) == "strip" if SPACES in call.options else None
     return Stated(
-        options.get("format"),
-        options.get("encoding"),
-        options.get("separator"),
+        call.get(FORMAT),
+        call.get(ENCODING),
+        call.get(SEPARATOR),
         *names,
         header,
         strips_spaces,
         whole_record,
-        bool(options.get("trust_end")),
+        call.get(TRUST_END),
     )
 
 
@@ -187,8 +178,8 @@ class Renaming:
 
     def __init__(self, call: Call, prefix: bytes) -> None:
         self._prefix = prefix
-        self._stripped: bytes = call.options.get("strip_prefix", b"")
-        self._is_in_database = "db" in call.options or prefix.startswith(DATABASES_PREFIX)
+        self._stripped = call.get(STRIP_PREFIX, b"")
+        self._is_in_database = DATABASE in call.options or prefix.startswith(DATABASES_PREFIX)
         self._database = b"" if self._stripped.startswith(DATABASES_PREFIX) else database_prefix(call)
         self._has_database: bool | None = None
 
@@ -237,7 +228,7 @@ def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailu
 def _skipping(call: Call) -> str:
     if call.command.name == "Diff":
         return "--skip-refused skips such keys"
-    return "--dry-run lists all such keys" + ("" if call.options.get("prune") else ", and --skip-refused skips them")
+    return "--dry-run lists all such keys" + ("" if call.get(PRUNE) else ", and --skip-refused skips them")
 
 
 def _exit_code(error: Unreadable) -> ExitCode:
@@ -252,7 +243,7 @@ def _exit_code(error: Unreadable) -> ExitCode:
 
 def _subject(call: Call) -> str:
     """Return the start of a message about a call's source, which is its first argument or its --file."""
-    name = call.options.get("file")
+    name = call.get(COMPARED_FILE)
     return str(call) if name is None else f"{call} --file {show_word(os.fsencode(name))}"
 
 
@@ -263,66 +254,84 @@ def _parse_separator(text: str) -> str:
     return found
 
 
-def _column_option(part: str) -> AnyOption:
+def _column_option(part: str) -> Option[str]:
     text = f"the column or JSON member that holds the {part}s"
     if_empty = f"take the {part}s from the default column; omit it if that is meant"
     return Option((f"--{part}",), text, str, "NAME", variable=False, if_empty=if_empty)
 
 
-_SPACES = ("keep", "strip")
-_HIDDEN = ("include", "skip")
+_SPACES_CHOICES = ("keep", "strip")
+_HIDDEN_CHOICES = ("include", "skip")
+FORMAT = Option(
+    ("--format",),
+    "input format: " + ", ".join(FORMATS),
+    partial(parse_choice, choices=FORMATS),
+    "FORM",
+    "by the file's name or content",
+    variable=False,
+    choices=FORMATS,
+)
 
+KEY_COLUMN = _column_option("key")
+VALUE_COLUMN = _column_option("value")
+RECORD = Flag(("--record",), "store each whole row or object as JSON under its --key", variable=False)
+HEADER = Flag(("--header",), "the first row of a table is a header", variable=False)
+NO_HEADER = Flag(("--no-header",), "the first row of a table is data", variable=False)
+SEPARATOR = Option(
+    ("--separator",), "field delimiter: comma, semicolon, tab or pipe", _parse_separator, "CHAR", variable=False
+)
+SPACES = Option(
+    ("--spaces",),
+    "keep or strip leading spaces in a table's fields",
+    partial(parse_choice, choices=_SPACES_CHOICES),
+    "HOW",
+    variable=False,
+    choices=_SPACES_CHOICES,
+)
+ENCODING = Option(
+    ("--encoding",),
+    "character encoding, such as windows-1252; raw leaves the bytes unchanged",
+    check_encoding,
+    "NAME",
+    "utf-8",
+    variable=False,
+)
+STRIP_PREFIX = Option(
+    ("--strip-prefix",),
+    "remove P from every key in the source",
+    parse_bytes,
+    "P",
+    variable=False,
+    if_empty="remove nothing from the keys; omit it if that is meant",
+)
+HIDDEN = Option(
+    ("--hidden",),
+    "include or skip a directory's hidden entries, which are otherwise refused",
+    partial(parse_choice, choices=_HIDDEN_CHOICES),
+    "HOW",
+    variable=False,
+    choices=_HIDDEN_CHOICES,
+)
+TRUST_END = Flag(("--trust-end",), "treat a source as complete although nothing marks its end", variable=False)
+SKIP_REFUSED = Flag(("--skip-refused",), "list and skip the keys that are too large or unsupported", variable=False)
 FILE_OPTIONS = (
-    Option(
-        ("--format",),
-        "input format: " + ", ".join(FORMATS),
-        partial(parse_choice, choices=FORMATS),
-        "FORM",
-        "by the file's name or content",
-        variable=False,
-        choices=FORMATS,
-    ),
-    _column_option("key"),
-    _column_option("value"),
-    Flag(("--record",), "store each whole row or object as JSON under its --key", variable=False),
-    Flag(("--header",), "the first row of a table is a header", variable=False),
-    Flag(("--no-header",), "the first row of a table is data", variable=False),
-    Option(
-        ("--separator",), "field delimiter: comma, semicolon, tab or pipe", _parse_separator, "CHAR", variable=False
-    ),
-    Option(
-        ("--spaces",),
-        "keep or strip leading spaces in a table's fields",
-        partial(parse_choice, choices=_SPACES),
-        "HOW",
-        variable=False,
-        choices=_SPACES,
-    ),
-    Option(
-        ("--encoding",),
-        "character encoding, such as windows-1252; raw leaves the bytes unchanged",
-        check_encoding,
-        "NAME",
-        "utf-8",
-        variable=False,
-    ),
-    Option(
-        ("--strip-prefix",),
-        "remove P from every key in the source",
-        parse_bytes,
-        "P",
-        variable=False,
-        if_empty="remove nothing from the keys; omit it if that is meant",
-    ),
-    Option(
-        ("--hidden",),
-        "include or skip a directory's hidden entries, which are otherwise refused",
-        partial(parse_choice, choices=_HIDDEN),
-        "HOW",
-        variable=False,
-        choices=_HIDDEN,
-    ),
-    Flag(("--trust-end",), "treat a source as complete although nothing marks its end", variable=False),
-    Flag(("--skip-refused",), "list and skip the keys that are too large or unsupported", variable=False),
+    FORMAT,
+    KEY_COLUMN,
+    VALUE_COLUMN,
+    RECORD,
+    HEADER,
+    NO_HEADER,
+    SEPARATOR,
+    SPACES,
+    ENCODING,
+    STRIP_PREFIX,
+    HIDDEN,
+    TRUST_END,
+    SKIP_REFUSED,
 )
 """The options that say how a source is read."""
+
+COMPARED_FILE = Option(
+    ("--file",), "compare with a file or directory, read as by Import", parse_bytes, "PATH", variable=False
+)
+"""The source of a Diff. That of an Import is its argument."""

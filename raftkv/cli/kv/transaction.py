@@ -1,4 +1,4 @@
-"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Txn. Lock is in `locks_table.py`.
+"""The `raftkv-kv` commands for transactions: Begin, Commit, Abort, Txn. Lock is in `locks.py`.
 
 Every command between Begin and Commit belongs to the session's transaction, even if the transaction has already been
 aborted: such a command must never run outside it. Only Commit and Abort end the transaction.

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.interpreter.command_table import Argument, Call, Command, Option, parse_count
-from raftkv.cli.kv.browsing import DELIMITER
 from raftkv.cli.kv.key_hints import hint_at_glob
+from raftkv.cli.kv.ls import DELIMITER
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Lines, Result
 from raftkv.client.ranges.names import Name, delimiters_of
@@ -41,7 +41,7 @@ async def tree(session: Session, call: Call) -> Result:
     prefix = call.words[0] if call.words else b""
 
     async def nodes() -> AsyncIterator[Branch]:
-        walk = _Walk(session.kv(call.options), prefix, call.options.get("delimiter"), call.options.get("depth"))
+        walk = _Walk(session.kv(call.options), prefix, call.get(DELIMITER), call.get(DEPTH))
         is_empty = True
         async for node in walk.nodes():
             is_empty = False
@@ -119,12 +119,13 @@ def _coloured(line: str) -> str:
     return f"{branches}{branch}\x1b[1;34m{label}\x1b[0m" if isinstance(line, _PrefixLine) else line
 
 
+DEPTH = Option(("-L", "--depth"), "draw at most N levels", parse_count, "N", variable=False)
 TREE = Command(
     "Tree",
     "draw the keys below PREFIX as a tree",
     tree,
     (Argument("PREFIX", required=False, completes="keys"),),
-    (Option(("-L", "--depth"), "draw at most N levels", parse_count, "N", variable=False), DELIMITER),
+    (DEPTH, DELIMITER),
     "The names are those of Ls. A key that ends with a delimiter shares the line of its subtree. The listing is not\n"
     "atomic. In a transaction, use `Scan --keys` instead.",
     ("Tree", "Tree app/ --depth 2"),

@@ -1,4 +1,4 @@
-"""Implements `Watch`: delivers each event to standard output or to a command, and only then saves the position."""
+"""`Watch` delivers each event to standard output or to a command, and only then saves its position."""
 
 from __future__ import annotations
 
@@ -11,25 +11,41 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.exit_codes import LocalFailure, describe, exit_code_of
+from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
+from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_bytes
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.interrupts import TERMINATED
+from raftkv.cli.kv.jobs.executables import check_program
 from raftkv.cli.kv.jobs.job import wrapping
 from raftkv.cli.kv.key_hints import hint_at_glob
+from raftkv.cli.kv.options import KILL_MODE, check_kill_mode
+from raftkv.cli.kv.watch_events import EVENTS, WatchEvent, events_of
 from raftkv.cli.kv.watch_program import run_program
 from raftkv.cli.kv.watch_state import StateFile
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Emit, WatchEvent
-from raftkv.client.watch.events import Change, Changes, Event, Reset, Synced
+from raftkv.cli.output.results import Emit, Feed, Result
+from raftkv.client.watch.events import Event
 from raftkv.protocol.errors import BadRequest, RaftKVError
+from raftkv.protocol.local_paths import check_local
 
 if TYPE_CHECKING:
-    from raftkv.cli.interpreter.command_table import Call
     from raftkv.cli.interpreter.session import Session
     from raftkv.client.watch.stream import Watch
 
 READER_CHECK_S = 0.25
 """How often an idle watch checks whether its output still has a reader."""
+
+
+async def watch(session: Session, call: Call) -> Result:
+    """Return the endless stream of the changes of a key or prefix."""
+    if call.words and KEY in call.options:
+        raise UsageError("Watch takes PREFIX or --key, not both")
+    if AFTER in call.options and STATE in call.options:
+        raise UsageError("Watch takes --after or --state, not both")
+    check_kill_mode(call)
+    if call.program:
+        check_program(call.program[0])
+    return Feed(Delivery(session, call).run)
 
 
 class Delivery:
@@ -48,18 +64,16 @@ class Delivery:
         """Deliver events until an error, a signal or a closed output ends the watch."""
         with wrapping(self._session, self._call, self._terminated) as self._wrapper, ExitStack() as stack:
             try:
-                if "state" in self._call.options:
-                    self._state = stack.enter_context(StateFile(self._call.options["state"]))
-                async with self._create_watch() as watch:
-                    is_fresh = not any((self._saved_token, *map(self._call.options.get, ("after", "initial"))))
-                    self._start(watch.token)
-                    if is_fresh and self._call.options.get("progress"):  # tells a script that the watch has begun
-                        await self._output([WatchEvent("progress", lambda: watch.token)], emit)
-                    while True:
-                        await self._deliver(await self._next_event(watch, emit), emit)
-            except asyncio.CancelledError:
-                self._session.interrupt_advice = self._resume_advice()
-                raise
+                with self._session.on_interrupt(self._resume_advice):
+                    if (path := self._call.get(STATE)) is not None:
+                        self._state = stack.enter_context(StateFile(path))
+                    async with self._create_watch() as watch:
+                        is_fresh = not (self._saved_token or self._call.get(AFTER) or self._call.get(INITIAL))
+                        self._start(watch.token)
+                        if is_fresh and self._call.get(PROGRESS):  # tells a script that the watch has begun
+                            await self._output([WatchEvent("progress", lambda: watch.token)], emit)
+                        while True:
+                            await self._deliver(await self._next_event(watch, emit), emit)
             except (RaftKVError, LocalFailure) as error:
                 advice = self._resume_advice()
                 if advice is None:
@@ -72,17 +86,17 @@ class Delivery:
         return None if self._state is None else self._state.token
 
     def _create_watch(self) -> Watch:
-        option = self._call.options.get
+        call = self._call
         create = partial(
-            self._session.kv(self._call.options).watch,
+            self._session.kv(call.options).watch,
             self._prefix,
-            key=option("key"),
-            initial=option("initial", False),
-            keys_only=option("keys", False),
-            keep_waiting=option("keep_waiting", False),
+            key=call.get(KEY),
+            initial=call.get(INITIAL),
+            keys_only=call.get(KEYS_ONLY),
+            keep_waiting=call.get(KEEP_WAITING),
         )
         if self._state is None:
-            return create(after=option("after"))
+            return create(after=call.get(AFTER))
         try:
             return create(after=self._state.token)
         except BadRequest:
@@ -97,8 +111,8 @@ class Delivery:
             hint_at_glob(self._session, self._prefix)
         if sys.stderr is not None and sys.stderr.isatty():
             what = f"keys that begin with {show_word(self._prefix)}" if self._prefix else "all keys"
-            if "key" in self._call.options:
-                what = f"key {show_word(self._call.options['key'])}"
+            if (key := self._call.get(KEY)) is not None:
+                what = f"key {show_word(key)}"
             note(f"{self._session.settings.program}: watching {what}; Ctrl-C stops")
 
     async def _next_event(self, watch: Watch, emit: Emit) -> Event:
@@ -117,7 +131,7 @@ class Delivery:
             note(f"{self._session.settings.program}: {text}")
 
     async def _deliver(self, batch: Event, emit: Emit) -> None:
-        await self._output(_events_of(batch, with_progress=self._call.options.get("progress", False)), emit)
+        await self._output(events_of(batch, with_progress=self._call.get(PROGRESS)), emit)
         self._advance(lambda: batch.token)
 
     def _advance(self, delivered: Callable[[], str]) -> None:
@@ -149,19 +163,34 @@ class Delivery:
             os._exit(TERMINATED)  # the documented exit code, instead of death by the signal
 
 
-def _events_of(batch: Event, *, with_progress: bool) -> list[WatchEvent]:
-    if isinstance(batch, Changes):
-        return [_event_of(change, partial(batch.token_at, index)) for index, change in enumerate(batch)]
-    if isinstance(batch, Reset):
-        return [WatchEvent("reset", lambda: batch.token, reason=batch.reason)]
-    if isinstance(batch, Synced):
-        return [WatchEvent("synced", lambda: batch.token)]
-    return [WatchEvent("progress", lambda: batch.token)] if with_progress else []
+def _parse_file(text: str) -> str:
+    if text in ("", "-") or "\0" in text:
+        raise ValueError(f"{text!r} is not a file name; specify the file that keeps the token")
+    return check_local(text)
 
 
-def _event_of(change: Change, token: Callable[[], str]) -> WatchEvent:
-    """Each operation is named once: a batch may have thousands, which wouldn't fit into a command's environment."""
-    kind, key, value, revision, shard, ttl_s, type_name, operations = change
-    return WatchEvent(
-        kind, token, key, value, revision, shard, ttl_s, None, type_name, tuple(dict.fromkeys(operations))
-    )
+KEY = Option(("--key",), "watch only this key", parse_bytes, "KEY", variable=False, completes="keys")
+INITIAL = Flag(("--initial",), "list the current pairs first, unless the watch resumes", variable=False)
+KEYS_ONLY = Flag(("--keys",), "omit the values", variable=False)
+PROGRESS = Flag(("--progress",), "also report progress events, about every 2 seconds", variable=False)
+AFTER = Option(("--after",), "resume after the event with this token (see -o json)", str, "TOKEN", variable=False)
+STATE = Option(("--state",), "save the token in FILE, and resume from it", _parse_file, "FILE", variable=False)
+KEEP_WAITING = Flag(("--keep-waiting",), "wait through outages, instead of exiting after --timeout", variable=False)
+WATCH = Command(
+    "Watch",
+    "stream the changes of keys that begin with PREFIX",
+    watch,
+    (Argument("PREFIX", required=False, completes="keys"),),
+    (KEY, INITIAL, KEYS_ONLY, PROGRESS, AFTER, STATE, KEEP_WAITING, KILL_MODE),
+    "Prints one line per event until Ctrl-C: put, ttl, delete or expire, in order per shard. `reset` means that\n"
+    "changes were missed: discard what you know. The current pairs follow it, and `synced` ends each listing.\n"
+    "With COMMAND, runs that for each event in turn instead, with RAFTKV_EVENT, RAFTKV_KEY and RAFTKV_REVISION in its\n"
+    "environment and the value on its standard input. If it fails, the watch stops with exit code 1.\n"
+    "A collection has no value here, but its type and operations; COMMAND gets RAFTKV_TYPE and RAFTKV_OPERATIONS.\n"
+    "Without --keep-waiting, exits with 3 if the cluster doesn't confirm within --timeout that it is up to date.",
+    ("Watch user:", "Watch --key config --initial -o json", "Watch jobs/ --state jobs.token -- ./handle-job"),
+    forms=EVENTS,
+    in_transaction=InTransaction.REFUSED,
+    topic="Ranges",
+    takes_program=True,
+)

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.jobs.job import TICK_S_MAX, Job, Wrapper
+from raftkv.cli.kv.watch_events import WatchEvent
 from raftkv.cli.output.forms import as_typed
-from raftkv.cli.output.results import WatchEvent
 
 
 async def run_program(wrapper: Wrapper, event: WatchEvent, on_success: Callable[[], None]) -> None:

@@ -3,7 +3,6 @@
 results             the result types of commands
 forms               formats a result as plain text, JSON or a table
 differences         the same for Diff
-past_changes        the same for Changes
 json_values         indents and colours JSON values
 reports             tables that fit a window, with sentences below them
 printers            writes results to standard output, and notices and errors to standard error

@@ -9,14 +9,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Self
+from typing import Any, Self
 from unicodedata import category, east_asian_width
 
 from msgspec import Struct
 
-from raftkv.cli.exit_codes import one_line
-from raftkv.cli.interpreter.words import escape_bytes, escape_exactly, quote_word
-from raftkv.cli.output.results import Done, Element, Existence, Found, Lifetime, Missing, Summary, WatchEvent, count
+from raftkv.cli.interpreter.words import escape_bytes, quote_word
 
 LINE_END = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 CELL_CHARS_MAX = 200
@@ -221,7 +219,7 @@ def _fit_key_column(rows: Sequence[PairRow], columns: int) -> None:
         row._widths = width, 0
 
 
-def _pair_row(key: bytes, value: bytes | None) -> PairRow:
+def pair_row(key: bytes, value: bytes | None) -> PairRow:
     """Return a key and its value as a row. A line end in the value is an arrow: `\\n` could be two characters of it."""
     return PairRow((cell(key), "(nil)" if value is None else cell(value, LINE_END)), (KEY_COLUMNS, 0))
 
@@ -276,46 +274,30 @@ LINES = Forms(plain=lambda line: [line], json=None)
 # ---- keys and values
 
 
-def _value_object(result: Found | Missing) -> Mapping[str, Any]:
-    if isinstance(result, Missing):
-        return {"key": json_bytes(result.key), "value": None}
-    return {"key": json_bytes(result.key), "value": json_bytes(result.value), "version": result.version}
-
-
-def _value_lines(value: bytes) -> list[str]:
+def value_lines(value: bytes) -> list[str]:
     """Return a value as lines for a terminal. Line ends and tabs are shown as such, and not as `\\n` and `\\t`."""
     return ["\t".join(map(printable, line.split(b"\t"))) for line in value.split(b"\n")]
 
 
-def _terminal_value_lines(value: bytes) -> Sequence[str]:
-    """Like `_value_lines`, but a JSON object or array is indented."""
+def terminal_value_lines(value: bytes) -> Sequence[str]:
+    """Like `value_lines`, but a JSON object or array is indented."""
     from raftkv.cli.output.json_values import indented
 
     lines = indented(value)
-    return _value_lines(value) if lines is None else [_JsonLine(printable(line.encode())) for line in lines]
+    return value_lines(value) if lines is None else [_JsonLine(printable(line.encode())) for line in lines]
 
 
 class _JsonLine(str):
     """A line of an indented JSON value."""
 
 
-def _coloured_json(line: str) -> str:
+def coloured_json(line: str) -> str:
     from raftkv.cli.output.json_values import coloured
 
     return coloured(line) if isinstance(line, _JsonLine) else line
 
 
-VALUE = Forms(
-    plain=lambda result: [] if isinstance(result, Missing) else [result.value],
-    json=_value_object,
-    table=lambda result: [] if isinstance(result, Missing) else _value_lines(result.value),
-    terminal=lambda result: [] if isinstance(result, Missing) else _terminal_value_lines(result.value),
-    coloured=_coloured_json,
-)
-"""How Get prints the value of a key. For a missing key it prints nothing, or null in the json format."""
-
-
-def _pair_line(pair: tuple[bytes, bytes]) -> list[bytes]:
+def pair_line(pair: tuple[bytes, bytes]) -> list[bytes]:
     key, value = pair
     return [escape_bytes(key) + b"\t" + escape_bytes(value)]
 
@@ -325,172 +307,10 @@ def _pair_object(pair: tuple[bytes, bytes]) -> Mapping[str, Any]:
     return {"key": json_bytes(key), "value": json_bytes(value)}
 
 
-_KEY: Final = 0
-"""The position of the key in a pair."""
-
-PAIRS = Forms(plain=_pair_line, json=_pair_object, table=lambda pair: [_pair_row(*pair)])
+PAIRS = Forms(plain=pair_line, json=_pair_object, table=lambda pair: [pair_row(*pair)])
 """How Scan prints one key and its value."""
-
-KEYS = Forms(
-    plain=lambda pair: [escape_bytes(pair[_KEY])],
-    json=lambda pair: {"key": json_bytes(pair[_KEY])},
-    table=lambda pair: [printable(pair[_KEY])],
-)
-"""How `Scan --keys` prints one key."""
-
-NUL_TERMINATED_KEYS = Forms(plain=lambda pair: [pair[_KEY]], json=None, terminator=b"\0")
-"""How `Scan --null` prints one key: unescaped, in all output formats."""
-
-VALUES = Forms(
-    plain=lambda one: [] if isinstance(one, Missing) else _pair_line((one.key, one.value)),
-    json=_value_object,
-    table=lambda one: [_pair_row(one.key, None if isinstance(one, Missing) else one.value)],
-)
-"""How Get prints each of several keys: as Scan does. Only a table and json show that one is missing."""
-
-
-def _deletion_line(done: Done) -> list[str]:
-    number = done.fields.get("deleted", done.fields.get("existed"))
-    return ["OK" if number is None else f"{count(int(number), 'key')} deleted"]
-
-
-DELETION = Forms(plain=OK.plain, json=OK.json, terminal=_deletion_line)
-"""How Delete reports its result. A transaction deletes without reading, so it has no number to show."""
-
-
-def _existence_object(result: Existence) -> Mapping[str, Any]:
-    return {"found": result.found, "asked": result.asked}
-
-
-EXISTENCE = Forms(plain=lambda result: [str(result.found)], json=_existence_object)
-"""How Exists prints how many keys there are."""
-
-
-def _lifetime_line(result: Lifetime | Missing) -> list[str]:
-    """Return a key's remaining TTL in seconds. It is rounded up, so an existing key never shows 0."""
-    if isinstance(result, Missing):
-        return []
-    return ["-" if result.ttl_s is None else str(math.ceil(result.ttl_s))]
-
-
-def _lifetime_object(result: Lifetime | Missing) -> Mapping[str, Any]:
-    if isinstance(result, Missing):
-        return {"key": json_bytes(result.key), "exists": False}
-    return {"key": json_bytes(result.key), "exists": True, "ttl_s": result.ttl_s}
-
-
-LIFETIME = Forms(plain=_lifetime_line, json=_lifetime_object)
-"""How Ttl prints a key's remaining TTL. For a missing key it prints nothing."""
-
-
-def _ok_object(result: Done | Missing) -> Mapping[str, Any]:
-    if isinstance(result, Missing):
-        return {"ok": False, "key": json_bytes(result.key), "exists": False}
-    return {"ok": True, **result.fields}
-
-
-OK_OR_MISSING = Forms(plain=lambda result: [] if isinstance(result, Missing) else ["OK"], json=_ok_object)
-"""How Expire and Persist report success. For a missing key they print nothing."""
 
 
 def json_score(score: float) -> float | str:
     """Return a score as a JSON value. JSON has no infinite numbers, so they are the strings "inf" and "-inf"."""
     return score if math.isfinite(score) else str(score)
-
-
-def _member_json(member: Any) -> Any:
-    if isinstance(member, list):
-        return [_member_json(item) for item in member]
-    if isinstance(member, bytes):
-        return json_bytes(member)
-    return json_score(member) if isinstance(member, float) else member
-
-
-def _contents_object(part: Summary | Element | Missing) -> Mapping[str, Any]:
-    if isinstance(part, Missing):
-        return {"key": json_bytes(part.key), "type": None}
-    if isinstance(part, Summary):
-        key = json_bytes(part.key)
-        return {"key": key, "type": part.type_name, "length": part.length, "ttl_s": part.ttl_s, "version": part.version}
-    return {name: _member_json(member) for name, member in part.items()}
-
-
-def _columns(element: Element) -> list[bytes]:
-    columns: list[bytes] = []
-    for member in element.values():
-        if isinstance(member, list):
-            columns += [item for pair in member for item in pair]
-        else:
-            columns.append(member if isinstance(member, bytes) else str(member).removesuffix(".0").encode())
-    return columns
-
-
-def _contents_line(part: Summary | Element | Missing) -> OutputLines:
-    if isinstance(part, Missing):
-        return []
-    if isinstance(part, Summary):
-        return [f"{part.type_name}\t{part.length}\t{_lifetime_line(Lifetime(part.key, part.ttl_s))[0]}"]
-    return [b"\t".join(map(escape_exactly, _columns(part)))]
-
-
-def _contents_rows(
-    part: Summary | Element | Missing, value_lines: Callable[[bytes], Sequence[str]] = _value_lines
-) -> OutputLines:
-    if isinstance(part, Missing):
-        return []
-    if isinstance(part, Summary):
-        length = count(part.length, "byte" if part.type_name == "string" else "element")
-        return [f"{part.type_name}, {length}, {'no TTL' if part.ttl_s is None else f'TTL {math.ceil(part.ttl_s)} s'}"]
-    first, *rest = _columns(part)
-    if "fields" in part:
-        return [first.decode(), *(_pair_row(b"  " + field, value) for field, value in part["fields"])]
-    if "index" in part:
-        return [f"{first.decode():>4}  {cell(rest[0], LINE_END)}"]
-    if rest:
-        return [_pair_row(first, rest[0])]
-    return value_lines(first) if "value" in part else [cell(first, LINE_END)]
-
-
-CONTENTS = Forms(
-    plain=_contents_line,
-    json=_contents_object,
-    table=_contents_rows,
-    terminal=lambda part: _contents_rows(part, _terminal_value_lines),
-    coloured=_coloured_json,
-)
-"""How Show prints the summary of a key, and then each element."""
-
-
-def _event_object(event: WatchEvent) -> Mapping[str, Any]:
-    members = {
-        "event": event.kind,
-        "key": None if event.key is None else json_bytes(event.key),
-        "value": None if event.value is None else json_bytes(event.value),
-        "revision": event.revision,
-        "shard": event.shard,
-        "ttl_s": event.ttl_s,
-        "type": event.type,
-        "operations": list(event.operations) or None,
-        "reason": event.reason,
-        "token": event.token(),
-    }
-    return {name: value for name, value in members.items() if value is not None}
-
-
-def _event_line(event: WatchEvent) -> list[bytes]:
-    fields = (escape_exactly(field) for field in (event.key, event.value) if field is not None)
-    collection = [] if event.type is None else [b"", event.type.encode(), ",".join(event.operations).encode()]
-    return [b"\t".join([event.kind.encode(), *fields, *collection])]
-
-
-def _event_row(event: WatchEvent) -> list[str]:
-    if event.key is None:
-        return [f"{event.kind:<6}  {one_line(event.reason or '')}".rstrip()]
-    expiry = f"  (TTL {event.ttl_s:.12g} s)" if event.ttl_s else "  (no TTL)" if event.kind == "ttl" else ""
-    summary = ": ".join(filter(None, (event.type, ", ".join(event.operations))))
-    shown = f"({summary})".encode() if summary else event.value or b""
-    return [f"{event.kind:<6}  {_pair_row(event.key, shown)}{expiry}"]
-
-
-EVENTS = Forms(plain=_event_line, json=_event_object, table=_event_row)
-"""How Watch prints one event: always as one line."""

@@ -73,24 +73,6 @@ class Values(Outcome, frozen=True):
     values: AsyncIterator[Found | Missing]
 
 
-class Existence(Outcome, frozen=True):
-    """What Exists returns: how many of the keys that were `asked` for were `found`."""
-
-    found: int
-    asked: int
-
-    @property
-    def exit_code(self) -> ExitCode:
-        return ExitCode.DONE if self.found == self.asked else ExitCode.NOT_FOUND
-
-
-class Lifetime(Outcome, frozen=True):
-    """What Ttl returns for a key that exists: its remaining TTL. `ttl_s` is None if it never expires."""
-
-    key: bytes
-    ttl_s: float | None
-
-
 class Pairs(Outcome, frozen=True):
     """What Scan returns: keys and their values, in key order, as they arrive from the servers."""
 
@@ -109,20 +91,6 @@ class Lines(Outcome, frozen=True):
     reads_snapshot: bool = False
 
 
-class Summary(Struct, frozen=True):
-    """What Show prints first. `length` is the number of elements, or of a string's bytes."""
-
-    key: bytes
-    type_name: str
-    length: int
-    ttl_s: float | None
-    version: int
-
-
-Element = Mapping[str, Any]
-"""An element that Show prints. Its members depend on the type: index, field, value, member, score, id, fields."""
-
-
 Emit = Callable[[Sequence[Any]], Awaitable[None]]
 """Prints and flushes parts of a `Feed`. Even without parts, it raises an error if the output has no reader any more."""
 
@@ -131,21 +99,6 @@ class Feed(Outcome, frozen=True):
     """What Watch returns: an endless stream of output, which is never buffered or paged. `run` produces it."""
 
     run: Callable[[Emit], Awaitable[None]]
-
-
-class WatchEvent(Struct, frozen=True):
-    """One event of Watch. Only changes have a `key`, and only a reset has a `reason`."""
-
-    kind: str
-    token: Callable[[], str]  # encoded on demand, because only JSON shows it
-    key: bytes | None = None
-    value: bytes | None = None
-    revision: int | None = None
-    shard: int | None = None
-    ttl_s: float | None = None
-    reason: str | None = None
-    type: str | None = None
-    operations: tuple[str, ...] = ()
 
 
 class Survey(Outcome, frozen=True, kw_only=True):

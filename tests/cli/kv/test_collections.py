@@ -12,6 +12,7 @@ import pytest
 from raftkv.cli.files import pair_file
 from raftkv.cli.files.json_pairs import EXPIRES
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import NO_OPTIONS
 from raftkv.cli.interpreter.session import Session, Settings
 from raftkv.cli.kv import exporting
 from raftkv.client import collections
@@ -222,7 +223,7 @@ def test_a_slow_consumer_does_not_extend_exported_ttls(raftkv_cluster, other, mo
 
     async def export():
         session = Session(Settings("raftkv-kv", tuple(raftkv_cluster.controllers), HANG_S))
-        call = Call(exporting.EXPORT, (), {"format": "jsonl"})
+        call = Call(exporting.EXPORT, (), NO_OPTIONS.with_value(exporting.FORMAT, "jsonl"))
         async with aclosing((await exporting.export(session, call)).lines) as exported:
             async for line in exported:
                 lines.append(json.loads(line))

@@ -17,6 +17,7 @@ from raftkv.cli.files import nested
 from raftkv.cli.files.documents import DOCUMENT_BYTES_MAX
 from raftkv.cli.files.recognition import form_named
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import NO_OPTIONS
 from raftkv.cli.kv import exporting, sources
 from raftkv.cli.kv.importing import IMPORT
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -238,7 +239,9 @@ def first_error(call: Call, name: bytes) -> str:
 
 def test_errors_name_the_command_and_its_file() -> None:
     Path("x.env").write_bytes(b"A\n")
-    call = Call(replace(IMPORT, name="Diff", writes=False), (b"app/",), {"file": b"x.env"})
+    call = Call(
+        replace(IMPORT, name="Diff", writes=False), (b"app/",), NO_OPTIONS.with_value(sources.COMPARED_FILE, b"x.env")
+    )
     assert first_error(call, b"x.env").startswith("Diff app/ --file x.env: line 1: expected NAME=VALUE")
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.interpreter.command_table import Call
+from raftkv.cli.interpreter.options import OptionValues
 from raftkv.cli.interpreter.session import Session, Settings
 from raftkv.cli.kv.deploying import deploy
 from raftkv.cli.kv.importing import IMPORT
@@ -134,7 +135,7 @@ def test_unconfirmed_pruning_spares_a_value_written_after_its_preview(stored, ra
         options = {"prefix": b"app/", "prune": True, "atomic": atomic, "yes": True, "spares_all": True}
         async with AsyncExitStack() as stack:
             stack.push_async_callback(session.close)
-            await deploy(session, Call(IMPORT, (b"conf",), options))
+            await deploy(session, Call(IMPORT, (b"conf",), OptionValues(options)))
 
     with pytest.raises(LocalFailure, match="app/db/host: the key exists"):
         asyncio.run(deploy_after_an_empty_preview())

@@ -180,7 +180,7 @@ def test_the_shell_tracks_the_transaction_and_confirms_before_exiting(store: Sto
 @pytest.mark.long
 def test_plain_commands_do_not_load_transactions() -> None:
     code = (
-        "import sys\nimport raftkv.cli.interpreter.programs, raftkv.cli.kv.kv, raftkv.client.kv\n"
+        "import sys\nimport raftkv.cli.interpreter.programs, raftkv.cli.kv.strings, raftkv.client.kv\n"
         "print([name for name in sys.modules if 'transaction' in name or 'commit' in name or 'attempts' in name])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=HANG_S, check=True)

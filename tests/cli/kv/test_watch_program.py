@@ -8,11 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.interpreter.command_table import Call
 from raftkv.cli.interpreter.words import split_words
 from raftkv.cli.kv import watch_program
 from raftkv.cli.kv.jobs import job
 from raftkv.cli.kv.jobs.processes import children_of
-from raftkv.cli.output.results import WatchEvent
+from raftkv.cli.kv.watch import WATCH
+from raftkv.cli.kv.watch_events import WatchEvent
 from tests.waiting import HANG_S
 
 LARGE = bytes(range(256)) * 4096
@@ -21,7 +23,7 @@ SHOW = 'printf "%s|%s|%s|" "$RAFTKV_EVENT" "$RAFTKV_REVISION" "$RAFTKV_KEY"; cat
 
 async def run_program(program, event):
     session = SimpleNamespace(one_shot=True, settings=SimpleNamespace(program="raftkv-kv"))
-    with job.wrapping(session, SimpleNamespace(program=program, options={})) as wrapper:
+    with job.wrapping(session, Call(WATCH, (), program=program)) as wrapper:
         await watch_program.run_program(wrapper, event, lambda: None)
 
 

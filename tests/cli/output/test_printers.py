@@ -18,7 +18,8 @@ from raftkv.cli.ctl.query import CONFIGURATION, Configuration
 from raftkv.cli.ctl.status.forms import HEALTH
 from raftkv.cli.ctl.status.health import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.cli.exit_codes import ExitCode
-from raftkv.cli.output.forms import LINES, OK, PAIRS, TEXT, VALUE, Forms, json_bytes, printable, ranges, table
+from raftkv.cli.kv.strings import VALUE
+from raftkv.cli.output.forms import LINES, OK, PAIRS, TEXT, Forms, json_bytes, printable, ranges, table
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Done, Found, Lines, Missing, Pairs, Result, Text
 from raftkv.machines.shard_map import ShardMap

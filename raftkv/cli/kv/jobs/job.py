@@ -23,6 +23,7 @@ from raftkv.cli.kv.jobs.orphans import Reaper
 from raftkv.cli.kv.jobs.processes import ProcessTree, children_of, hides_terminal_stop, is_awaited, signal_group
 from raftkv.cli.kv.jobs.signals import ENDING, STOP_S, TERMINATING, Signals
 from raftkv.cli.kv.jobs.terminal import Terminal
+from raftkv.cli.kv.options import KILL_MODE
 from raftkv.cli.output.printers import note
 from raftkv.client.recipes.kept_key import LOST_AT, KeptKey
 from raftkv.protocol.errors import LockLost
@@ -70,7 +71,7 @@ def wrapping(session: Session, call: Call, before_exit: Callable[[int], None] = 
         yield Wrapper(
             call.program,
             label=f"{session.settings.program}: {call}",
-            is_mixed=call.options.get("kill_mode") == "mixed",
+            is_mixed=call.get(KILL_MODE) == "mixed",
             is_one_shot=session.one_shot,
             environment=inherited_environment(),
             signals=signals,

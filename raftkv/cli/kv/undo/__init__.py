@@ -1,7 +1,6 @@
 """Old values, and undo. `raftkv/client/undo/` does the work.
 
-table      the entries of Changes and Undo, whose handlers are imported on demand
-reading    Changes, and `Get --at-version`
+changes    Changes
 undoing    Undo
 deletions  tells a user at a terminal whether and how a deletion can be undone
 advice     turns the SDK's refusals into advice for the command line

@@ -9,10 +9,11 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.cli.ctl.retain import briefly, retain_command
-from raftkv.cli.interpreter.confirmation import can_ask
+from raftkv.cli.interpreter.confirmation import DANGER, can_ask
+from raftkv.cli.interpreter.options import ALL, FROM, NO_OPTIONS, PREFIX, TO, YES, OptionValues
 from raftkv.cli.interpreter.pasting import command_line, suggest
 from raftkv.cli.interpreter.words import WORDS_SHOWN, show_words
 from raftkv.cli.output.printers import note
@@ -29,7 +30,7 @@ def _is_attended(session: Session, call: Call) -> bool:
     """Whether a user reads the messages. A one-shot command with redirected output and no question is in a script."""
     if sys.stderr is None or not sys.stderr.isatty():
         return False
-    is_asked = bool(call.options.keys() & {"prefix", "all", "from", "to"}) and not call.options.get("yes") and can_ask()
+    is_asked = any(option in call.options for option in (PREFIX, ALL, FROM, TO)) and not call.get(YES) and can_ask()
     return session.is_interactive or (session.one_shot and (sys.stdout.isatty() or is_asked))
 
 
@@ -63,21 +64,21 @@ async def _journals(session: Session, call: Call, prefix: bytes) -> dict[bytes, 
     return await briefly(session, call, read())
 
 
-async def preview_undo(session: Session, call: Call, prefix: bytes) -> dict[str, Any]:
+async def preview_undo(session: Session, call: Call, prefix: bytes) -> OptionValues:
     """Say whether a deletion under the prefix can be undone. Return options that adapt its confirmation."""
     if not _is_attended(session, call) or (journals := await _journals(session, call, prefix)) is None:
-        return {}
+        return NO_OPTIONS
     program = session.settings.program
     exceptions = "except for collections; keys with a TTL need --with-ttl"
     if prefix in journals:
         keep_s = min(state.keep_ms for state in journals[prefix].states.values()) / 1000
         note(f"{program}: this can be undone for {format_duration(keep_s)}, {exceptions}")
-        return {"danger": "these keys will be deleted"}
+        return NO_OPTIONS.with_value(DANGER, "these keys will be deleted")
     if journals:
         note(f"{program}: this can be undone only for the prefixes {show_words([*journals])}, {exceptions}")
-        return {"danger": "these keys will be deleted, permanently if they are not retained"}
+        return NO_OPTIONS.with_value(DANGER, "these keys will be deleted, permanently if they are not retained")
     suggest(session, "this can't be undone; to keep old values, first run:", retain_command(session, prefix))
-    return {}
+    return NO_OPTIONS
 
 
 async def with_undo_hint(session: Session, call: Call, prefix: bytes, delete: Callable[[], Awaitable[Done]]) -> Done:
@@ -137,11 +138,8 @@ def with_undo_hint_for_keys(session: Session, call: Call, done: Done, deleted: S
 
 def _then_suggest(session: Session, done: Done, what: str, find: Callable[[], Awaitable[list[str]]]) -> Done:
     async def rest() -> None:
-        try:
+        with session.on_interrupt("the deletion is complete"):
             commands = await find()
-        except asyncio.CancelledError:
-            session.interrupt_advice = "the deletion is complete"
-            raise
         if commands:
             suggest(session, f"to undo {what}:", *commands)
 

@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.interpreter.options import OptionValues
 from raftkv.cli.kv.jobs.executables import check_program
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.highlighting import styled
@@ -25,7 +26,7 @@ from tests.cli.scripts import run as run_script
 )
 def test_the_program_follows_the_dashes(line, words, options, program):
     call = parse_line(line, on_a_line=True).call()
-    assert (call.words, call.options, call.program) == (words, options, program)
+    assert (call.words, call.options, call.program) == (words, OptionValues(options), program)
 
 
 def test_an_outer_shell_has_already_handled_its_syntax():
