@@ -252,7 +252,7 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
     if name == "get" and not isinstance(body[VERSION], int):
         return None
     if (result is None or result is False) and (b"\\x" in key or key.endswith(b"*")):
-        return None  # see `commands/data/key_hints.py`
+        return None  # see `kv/key_hints.py`
     if result is None and form != "json" and sys.stdout.isatty():
         return None  # `oneshot.py` says that the key is missing
     if name == "get" and sys.stdout.isatty() and not _is_printable(key + b" " + (result or b"")):

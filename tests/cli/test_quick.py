@@ -187,7 +187,7 @@ def request_of_general_path(arguments: Sequence[str]) -> tuple[Any, ...]:
         return result_type()
 
     async def run_one(session: Any, printer: Printer, call: Call) -> ExitCode:
-        output = call.options.get("output", printer.output)
+        output = call.options.by_key.get("output", printer.output)
         settings.extend((session.settings.controllers, session.timeout_s(call.options), output))
         return await execute(session, printer.onto(io.BytesIO(), output), call)
 

@@ -124,7 +124,7 @@ def begin_word(table: CommandTable, command: TypedCommand, position: int) -> Typ
 
 
 class _Scanned(NamedTuple):
-    """What `_scan` finds in one line: words and their places, a comment, a pipe. Their roles aren't known yet."""
+    """What `_scan` finds in one line: words and their positions, a comment, a pipe. Their roles aren't known yet."""
 
     end: int
     words: tuple[TypedWord, ...] = ()

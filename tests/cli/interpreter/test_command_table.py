@@ -36,7 +36,7 @@ def test_names_are_case_insensitive(name: str) -> None:
 )
 def test_options_stand_before_between_and_after(line: str) -> None:
     parsed = parse_line(line)
-    assert (parsed.words, parsed.options) == ((b"p",), {"limit": 5, "output": "json"})
+    assert (parsed.words, parsed.options.by_key) == ((b"p",), {"limit": 5, "output": "json"})
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_unknown_commands_in_any_bytes() -> None:
 def test_options_of_the_program_do_not_stand_on_a_line() -> None:
     with pytest.raises(UsageError, match="--pipeline is allowed only on the command line"):
         parse_line("get k --pipeline 4", on_a_line=True)
-    assert parse_line("get k --timeout 2 -o json", on_a_line=True).options == {"timeout": 2.0, "output": "json"}
+    assert parse_line("get k --timeout 2 -o json", on_a_line=True).options.by_key == {"timeout": 2.0, "output": "json"}
 
 
 def test_every_setting_has_an_environment_variable() -> None:
@@ -114,7 +114,7 @@ def test_every_setting_has_an_environment_variable() -> None:
         for option in (*table.options, *(option for command in table.commands for option in command.options)):
             if not option.variable:
                 parsed = parse(table, [Word(table.commands[0].name.encode())], environment={option.environment: "3"})
-                assert parsed.options == {}, option.environment
+                assert parsed.options.by_key == {}, option.environment
                 continue
             if option.parse is None:
                 environment, expected = {option.environment: "yes"}, True
@@ -123,25 +123,26 @@ def test_every_setting_has_an_environment_variable() -> None:
                 environment, expected = {option.environment: text}, option.parse(text)
             owner = next((row for row in table.commands if option in row.options), table.by_name["help"])
             parsed = parse(table, [Word(owner.name.encode())], environment=environment)
-            assert parsed.options == {option.key: expected}, option.environment
+            assert parsed.options.by_key == {option.key: expected}, option.environment
 
 
 def test_the_command_line_wins_over_the_environment() -> None:
-    assert parse_line("get k --timeout 2", environment={"RAFTKV_TIMEOUT": "7"}).options == {"timeout": 2.0}
+    assert parse_line("get k --timeout 2", environment={"RAFTKV_TIMEOUT": "7"}).options.by_key == {"timeout": 2.0}
     with pytest.raises(UsageError, match=r"RAFTKV_TIMEOUT: 'x' is not a duration"):
         parse_line("get k", environment={"RAFTKV_TIMEOUT": "x"})
-    assert parse_line("get k", environment={"RAFTKV_TIMEOUT": ""}).options == {}
+    assert parse_line("get k", environment={"RAFTKV_TIMEOUT": ""}).options.by_key == {}
 
 
 def test_on_a_line_the_environment_is_silent_where_the_program_has_heard_it() -> None:
     """Else RAFTKV_TIMEOUT would win over --timeout of the program on every line of a script."""
     assert (
-        parse_line("get k", environment={"RAFTKV_TIMEOUT": "7", "RAFTKV_OUTPUT": "json"}, on_a_line=True).options == {}
+        parse_line("get k", environment={"RAFTKV_TIMEOUT": "7", "RAFTKV_OUTPUT": "json"}, on_a_line=True).options.by_key
+        == {}
     )
 
 
 def test_ctrl_peers_is_an_alias() -> None:
-    assert parse_line("query --ctrl-peers h:1,h:2", CTL).options == {"controllers": ("h:1", "h:2")}
+    assert parse_line("query --ctrl-peers h:1,h:2", CTL).options.by_key == {"controllers": ("h:1", "h:2")}
 
 
 @pytest.mark.parametrize("table", [KV, CTL])

@@ -215,12 +215,12 @@ def test_db_applies_to_keys_and_prefixes(program, line, words, options):
         programs.command_table(f"raftkv-{program}"), split_words(f"{line} --db 2".encode()), environment={}
     ).call()
     assert call.words == tuple(map(stored, words.split()))
-    assert call.options == {"db": 2, **{key: stored(value) for key, value in options.items()}}
+    assert call.options.by_key == {"db": 2, **{key: stored(value) for key, value in options.items()}}
 
 
 def test_flag_that_is_turned_off_is_absent():
     words = split_words(b"restore kv --into a --overwrite=no")
-    assert parse(programs.command_table("raftkv-ctl"), words, environment={}).options == {"into": b"a"}
+    assert parse(programs.command_table("raftkv-ctl"), words, environment={}).options.by_key == {"into": b"a"}
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def test_completed_word_is_parsed_as_the_file(name: bytes, is_nested: bool) -> N
             if call.command.name == "Put":
                 assert call.words[1] == b"content"
             else:
-                word = call.options.get("path") or os.fsdecode(call.words[0])
+                word = call.options.by_key.get("path") or os.fsdecode(call.words[0])
                 assert word[0] not in "-~" and Path(word) == path
 
 

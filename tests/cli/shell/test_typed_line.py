@@ -72,7 +72,7 @@ def test_the_roles_are_those_of_parse(words: list[str]) -> None:
     command = typed(line)
     roles = list(zip(command.words, command.roles, strict=True))
     assert [word.data for word, role in roles if role.kind in ("argument", "extra")] == list(parsed.words)
-    assert {role.option.key for _, role in roles if role.kind == "option" and role.option} == set(parsed.options)
+    assert {role.option.key for _, role in roles if role.kind == "option" and role.option} == set(parsed.options.by_key)
     assert command.command is parsed.command
 
 
