@@ -14,7 +14,7 @@ from raftkv.cli.files.json_pairs import EXPIRES
 from raftkv.cli.interpreter.command_table import Call
 from raftkv.cli.interpreter.options import NO_OPTIONS
 from raftkv.cli.interpreter.session import Session, Settings
-from raftkv.cli.kv import exporting
+from raftkv.cli.kv import exporting, show
 from raftkv.client import collections
 from raftkv.client.collections import Collections
 from raftkv.client.txn.transaction import Transaction
@@ -197,7 +197,8 @@ def test_a_changing_collection_is_read_atomically_or_fails_with_a_conflict(cli, 
     elements = [element for line in out.splitlines()[1:] for element in json.loads(line)["elements"]]
     assert (code, elements) == (0, [each.decode() for each in other.lrange("jobs", 0, -1)])
 
-    monkeypatch.setattr(collections, "AT_ONCE_ELEMENTS", 1_100)
+    for module in (collections, exporting, show):
+        monkeypatch.setattr(module, "AT_ONCE_ELEMENTS", 1_100)
     code, out, error = cli("export --format jsonl --no-snapshot")
     assert (code, out) == (7, '{"key": "a", "value": "1"}\n')
     assert "changed during each of 5 attempts" in error
