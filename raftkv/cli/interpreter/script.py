@@ -14,6 +14,7 @@ import codecs
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from raftkv.cli.exit_codes import ExitCode, UsageError, exit_code_of
 from raftkv.cli.interpreter.calls import run_call, with_values
@@ -28,6 +29,9 @@ from raftkv.cli.interpreter.words import UnfinishedQuote, WordError, is_comment_
 from raftkv.cli.kv.transaction import may_begin
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Result, count
+
+if TYPE_CHECKING:
+    from raftkv.client.txn.transaction import Transaction
 
 
 @dataclass(slots=True)
@@ -125,7 +129,7 @@ class Script:
                 await self._end_transaction()
             return self._code
         except asyncio.CancelledError:
-            self._note_interrupted()
+            await self._interrupt_commands()
             raise
         finally:
             tasks: list[asyncio.Task[bool] | asyncio.Task[Result]] = [entry.task for entry in self._running]
@@ -322,9 +326,20 @@ class Script:
     def _note(self, line_number: int, text: str) -> None:
         note(f"{self._table.program}: line {line_number}: {text}")
 
-    def _note_interrupted(self) -> None:
-        """Tell the user which commands Ctrl-C ended, and what becomes of the transaction."""
+    async def _interrupt_commands(self) -> None:
+        """Cancel the commands in flight. Report them only afterwards, because their cancellation gives the advice."""
+        done = [entry for entry in self._running if entry.task.done()]
         ended = [entry for entry in self._running if entry.call is not None and not entry.task.done()]
+        transaction = self._session.transaction
+        for entry in ended:
+            entry.task.cancel()
+        try:
+            await asyncio.gather(*(entry.task for entry in ended), return_exceptions=True)
+        finally:
+            self._note_interrupted(ended, done, transaction)
+
+    def _note_interrupted(self, ended: list[_Running], done: list[_Running], transaction: Transaction | None) -> None:
+        """Tell the user which commands Ctrl-C ended, and what becomes of the transaction."""
         if not ended:
             after = f" after line {self._line_number}" if self._line_number else ""
             advice = self._session.take_interrupt_advice()
@@ -332,8 +347,7 @@ class Script:
         for entry in ended:
             assert entry.call is not None
             self._note(entry.line_number, interrupted(self._session, entry.call))
-        self._note_ended([entry for entry in self._running if entry.task.done()])
-        transaction = self._session.transaction
+        self._note_ended(done)
         is_committing = any(entry.call is not None and entry.call.command.name == "Commit" for entry in ended)
         if transaction is not None and not is_committing:
             txid = transaction.txid.hex()

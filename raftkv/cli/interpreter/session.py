@@ -149,12 +149,9 @@ class _SnapshotReader:
 
 
 class InterruptAdvice(Struct, eq=False):
-    """The end of the message after Ctrl-C. A function is called at that moment. None or empty means no advice."""
+    """The end of the message after Ctrl-C. A function is called on cancellation. None or empty means no advice."""
 
     text: str | Callable[[], str | None] | None
-
-    def current(self) -> str | None:
-        return self.text() if callable(self.text) else self.text
 
 
 class Session:
@@ -187,7 +184,6 @@ class Session:
         """The writes that were in flight at Ctrl-C."""
         self.forecast: Forecast | None = None
         """What a Leave --lost would lose, as the user was told before the last question."""
-        self._open_advice: list[InterruptAdvice] = []
         self._advice_at_interrupt: str | None = None
         self.secret_changes = 0
         """How often the user has replaced its own secret. A client from `own_controllers` keeps the one it had."""
@@ -344,24 +340,24 @@ class Session:
 
         The block may change the advice's `text` as it makes progress. The innermost block that has advice gives it.
         """
-        self._open_advice.append(advice := InterruptAdvice(text))
+        advice = InterruptAdvice(text)
         try:
             yield advice
         except asyncio.CancelledError:
-            self._advice_at_interrupt = self._advice_at_interrupt or advice.current()
+            if not self._advice_at_interrupt:
+                self._advice_at_interrupt = advice.text() if callable(advice.text) else advice.text
             raise
-        finally:
-            self._open_advice.remove(advice)
 
     def take_interrupt_advice(self) -> str | None:
-        """Return and forget the advice of the command that was cancelled. A script may ask before its command ends."""
+        """Return and forget the advice of the command that was cancelled."""
         advice, self._advice_at_interrupt = self._advice_at_interrupt, None
-        return advice or next(filter(None, (each.current() for each in reversed(self._open_advice))), None)
+        return advice
 
     def interrupt(self, task: asyncio.Task[Any]) -> None:
         """Handle Ctrl-C: remember which writes may have applied, then cancel the task that waits for them."""
         if task.cancelling():
             return  # it is already being cancelled, and its writes have been recorded
+        self._advice_at_interrupt = None  # a timeout cancels, too
         clients: list[RaftKV | Controllers] = [*self._kv.values(), *self._controllers.values()]
         self.unsettled_at_interrupt = [name for client in clients for name in client.unsettled_writes()]
         task.cancel()

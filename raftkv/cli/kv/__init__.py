@@ -23,7 +23,6 @@ locks_listing      Locks
 
 options            the options that several commands share
 key_hints          hints for an absent key or prefix that looks escaped or like a glob pattern
-resuming           the advice of long commands after Ctrl-C
 editor             runs the user's editor
 jobs/              runs the COMMAND of Lock, Elect, Keep and Watch
 watch_events       the events of Watch, and their output formats

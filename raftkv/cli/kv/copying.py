@@ -12,7 +12,6 @@ from raftkv.cli.interpreter.databases import database_prefix
 from raftkv.cli.interpreter.words import escape_bytes, show_word
 from raftkv.cli.kv.key_hints import hint_at_absent_key, hint_at_glob
 from raftkv.cli.kv.ranges import partial_failure
-from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.output.forms import OK, Forms, json_bytes, printable
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
@@ -121,7 +120,7 @@ async def _in_batches(session: Session, call: Call, copy: Copy) -> int:
 
         batches = BatchedCopy(kv, copy, note_done)
         try:
-            with advice_when_cancelled(session, resume_advice):
+            with session.on_interrupt(resume_advice):
                 await batches.run()
         except TargetExists as error:
             raise LocalFailure(f"{call}: {_exists(error)}; {resume_advice()}") from None

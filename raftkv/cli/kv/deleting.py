@@ -14,7 +14,6 @@ from raftkv.cli.interpreter.words import show_word
 from raftkv.cli.kv.key_hints import about_escapes, hint_at_escapes, hint_at_glob, looks_escaped
 from raftkv.cli.kv.options import FROM, IF_VERSION, KEYS_IN_FLIGHT, TO, check_if_version, has_bounds
 from raftkv.cli.kv.ranges import count_range, partial_failure, sample_keys
-from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.undo.deletions import preview_undo, with_undo_hint, with_undo_hint_for_keys
 from raftkv.cli.output.forms import OK, Forms
 from raftkv.cli.output.printers import note
@@ -120,7 +119,7 @@ async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Don
             show(number, "")
 
         try:
-            with advice_when_cancelled(session, resume_advice):
+            with session.on_interrupt(resume_advice):
                 deleted = await _delete_range(partial(client.delete_prefix, progress=note_deleted), call, prefix)
         except RaftKVError as failure:
             is_refused = isinstance(failure, Denied | NotAuthenticated) and not deleted

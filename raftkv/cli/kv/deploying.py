@@ -22,7 +22,6 @@ from raftkv.cli.interpreter.words import WORDS_SHOWN, show_word, show_words
 from raftkv.cli.kv.bulk_writes import ELEMENT_BYTES
 from raftkv.cli.kv.import_options import ALL, ATOMIC, BARE_PREFIX, DRY_RUN, FROM_LINE, OVERWRITE, PREFIX, PRUNE, YES
 from raftkv.cli.kv.ranges import partial_failure
-from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.sorted_source import SortedSource
 from raftkv.cli.kv.sources import SKIP_REFUSED
 from raftkv.cli.kv.undo.deletions import preview_undo, with_undo_hint
@@ -255,7 +254,7 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
     writer = BatchWriter(partial(in_halves, store), await kv.shard_count())
     with progress(str(call), None) as show:
         try:
-            with advice_when_cancelled(session, resume_advice), bulk:
+            with session.on_interrupt(resume_advice), bulk:
                 if await one_pass(deletes=False) and _prunes(call):
                     await one_pass(deletes=True)
         except RaftKVError as error:

@@ -33,7 +33,6 @@ from raftkv.cli.files.records import Unwritable
 from raftkv.cli.interpreter.command_table import Argument, Call, Command, Flag, InTransaction, Option, parse_choice
 from raftkv.cli.interpreter.words import escape_exactly, show_word, unescape
 from raftkv.cli.kv.options import SNAPSHOT
-from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.output.forms import LINES, OK
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import progress
@@ -133,7 +132,7 @@ async def _exported(
         yield TEXT_HEADER
     with (
         progress(str(call), None, counted=False, wanted=form == DIRECTORY or _is_file(sys.stdout)) as show,
-        advice_when_cancelled(session, lambda: _resume_advice(call, last)),
+        session.on_interrupt(lambda: _resume_advice(call, last)),
     ):
         try:
             client = session.collections(call.options, kv)

@@ -29,7 +29,6 @@ from raftkv.cli.interpreter.denials import for_command
 from raftkv.cli.kv.bulk_writes import BulkWrites, KeyExists
 from raftkv.cli.kv.import_options import ALL, ATOMIC, BARE_PREFIX, DRY_RUN, FROM_LINE, OVERWRITE, PREFIX, PRUNE, YES
 from raftkv.cli.kv.incoming import Incoming
-from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.sources import FILE_OPTIONS, Renaming, opened, unreadable
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.progress import Show, progress
@@ -158,7 +157,7 @@ async def import_file(session: Session, call: Call) -> Result:
         with progress(str(call), file.size_bytes, counted=False) as run.show:
             writes = await run.connect()
             try:
-                with advice_when_cancelled(session, lambda: _resume_advice(run)):
+                with session.on_interrupt(lambda: _resume_advice(run)):
                     async with aclosing(run.run()) as steps:
                         async for _ in steps:
                             if writes.last is not None:

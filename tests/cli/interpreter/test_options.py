@@ -50,8 +50,6 @@ def test_innermost_advice_is_given_once(session, inner, expected):
 
 
 def test_advice_ends_with_a_block_that_fails(session):
-    with suppress(ValueError), session.on_interrupt("first") as advice:
-        advice.text = "second"
-        assert session.take_interrupt_advice() == "second"
+    with suppress(ValueError), session.on_interrupt("unused"):
         raise ValueError
     assert session.take_interrupt_advice() is None

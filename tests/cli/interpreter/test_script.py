@@ -423,3 +423,25 @@ def test_delete_takes_quoted_keys_that_look_like_shell_syntax(tmp_path: Path) ->
     puts = b"".join(b"put %s #fff\n" % key for key in (b"#a", b">", b"|", b"|b", b"c#>", b"2>", b"a2>", b"&", b"||b"))
     assert run(shell, puts + b"""delete "#a" '>' "|" "|b" c#> "2>" a2> '&' "||b" \n""", tmp_path)[0] is ExitCode.DONE
     assert shell.fakes.kv_client.data == {}
+
+
+def test_ctrl_c_gives_the_advice_of_the_cancelled_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    shell = Shell()
+    (tmp_path / "script").write_text("delete --prefix a/ --yes\n")
+
+    async def interrupt(descriptor: int) -> None:
+        async def delete_prefix(prefix: bytes, progress: Callable[[int], None]) -> None:
+            progress(7)
+            shell.session.interrupt(running)
+            await asyncio.Event().wait()
+
+        shell.fakes.kv_client.delete_prefix = delete_prefix
+        running = asyncio.create_task(make_script(shell).run(descriptor))
+        await asyncio.wait({running}, timeout=HANG_S)
+
+    with (tmp_path / "script").open("rb") as file:
+        asyncio.run(interrupt(file.fileno()))
+    assert capsys.readouterr().err == (
+        "raftkv-kv: line 1: Delete: interrupted; at least 7 keys deleted; run the same command again to delete the "
+        "rest\n"
+    )

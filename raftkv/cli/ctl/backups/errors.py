@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import signal
 from collections.abc import Callable, Iterator
@@ -36,12 +35,8 @@ def errors_with_advice(session: Session, call: Call, where: str) -> Iterator[Adv
         advice = text
 
     try:
-        with session.on_interrupt() as at_interrupt, termination_as_interrupt() if session.one_shot else nullcontext():
-            try:
-                yield advise
-            except asyncio.CancelledError:
-                at_interrupt.text = advice  # only now, because the block's cleanup may change it
-                raise
+        with session.on_interrupt(lambda: advice), termination_as_interrupt() if session.one_shot else nullcontext():
+            yield advise
     except (BackupError, StorageError, OSError, RaftKVError) as error:
         text, code = str(error), exit_code_of(error)
         if isinstance(error, OutcomeUnknown):  # every request is safe to repeat

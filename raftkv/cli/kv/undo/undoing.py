@@ -22,7 +22,6 @@ from raftkv.cli.interpreter.pasting import suggest
 from raftkv.cli.interpreter.words import WORDS_SHOWN, show_word, show_words
 from raftkv.cli.kv.key_hints import hint_at_glob
 from raftkv.cli.kv.ranges import partial_failure
-from raftkv.cli.kv.resuming import advice_when_cancelled
 from raftkv.cli.kv.undo.advice import not_retained, refused
 from raftkv.cli.kv.undo.changes import ABOUT_TIMES, SINCE, TOPIC
 from raftkv.cli.kv.undo.deletions import undo_command
@@ -206,7 +205,7 @@ async def _write_batches(session: Session, call: Call, plan: UndoPlan) -> None:
             show(number, "")
 
         try:
-            with advice_when_cancelled(session, resume_advice):
+            with session.on_interrupt(resume_advice):
                 await plan.write(note_done)
         except UndoConflict as error:
             advice = "to undo the remaining keys, run the command above with --skip"
