@@ -15,6 +15,7 @@ ALLOWED = {
     *("raftkv", "raftkv.cli", "raftkv.cli.interrupts", "raftkv.cli.main", "raftkv.cli.quick"),
     *(
         "raftkv.client",
+        "raftkv.client.rpc",
         "raftkv.client.rpc.direct",
         "raftkv.client.settings",
         "raftkv.machines",

@@ -70,11 +70,11 @@ def test_commands_know_neither_the_connection_nor_the_pipeline() -> None:
 
 
 def test_only_admission_constructs_commands() -> None:
-    """The CLI has an unrelated class of that name, so only modules that mention the gateway are searched."""
+    """The CLI has an unrelated class of that name, so outside the gateway only its importers are searched."""
     calls = []
     for module in MODULES:
         text = source(module)
-        if (module in GATEWAY or PACKAGE in text) and re.search(r"\bCommand(\(| as )", text):
+        if (module in GATEWAY or f"{PACKAGE}.execution.command" in text) and re.search(r"\bCommand(\(| as )", text):
             names = {"Command"} | {n.asname for n in nodes(module) if isinstance(n, ast.alias) and n.name == "Command"}
             calls += [
                 module

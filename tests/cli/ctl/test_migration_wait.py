@@ -127,7 +127,7 @@ def waiting_shell() -> Shell:
 
 async def until_it_waits(shell: Shell) -> None:
     async with asyncio.timeout(HANG_S):
-        while shell.session.take_interrupt_advice() is None:
+        while not shell.fakes.controllers_client.polls:
             await asyncio.sleep(0)
 
 
