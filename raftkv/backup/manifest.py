@@ -32,7 +32,7 @@ _MADE_MS_MAX = 2**45
 
 
 class GroupFiles(NamedTuple):
-    """The copy of one group's engine. `replica` is the place that it came from, and `store` that one's id in hex."""
+    """The copy of one group's engine. `replica` is the ID of its source, and `store` that one's store ID in hex."""
 
     role: str
     gid: int

@@ -68,7 +68,7 @@ class FirstStart:
         if self._options.role != "controller" and not self._store.identity.cluster_id:
             self._tasks.start(self._learn_cluster(), "learn-cluster")
         if self._store.is_fresh:
-            self._tasks.start(self._complain_until_formed(), "formation-notice")
+            self._tasks.start(self._complain_until_formed(), "bootstrap-notice")
 
     def group_formed(self, membership: Membership, hello: Hello | None) -> None:
         """Record the membership with which this replica begins durably, then begin to take part in the group.

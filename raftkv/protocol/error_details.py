@@ -1,6 +1,6 @@
 """Client-side context for a failed request, in addition to the error message.
 
-The CLI rewords an error, and chooses its advice, from these records instead of parsing the message. They are never sent
+The CLI uses these records to reword an error and to choose its advice. They are never sent
 over the wire, so errors stay compatible between releases.
 """
 

@@ -93,7 +93,9 @@ def locks_left(groups: Iterable[KvMachine], coordinators: Iterable[Coordinator])
         held = machine.participants.held_locks(1)
         if held:
             txid, shard, kind, keys, since_ms, _ = held[0]
-            return f"shard {shard}: {kind} lock of transaction {txid.hex()} on {keys}, since {since_ms} ms of map time"
+            return (
+                f"shard {shard}: {kind} lock of transaction {txid.hex()} on {keys}, since {since_ms} ms of cluster time"
+            )
     for coordinator, _ in coordinators:
         for txid, record in sorted(coordinator.open.items()):
             return f"transaction {txid.hex()} is {record.state.name.lower()} and has not ended"

@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 import pytest
 
+from raftkv.client.txn.core import TransactionCore
 from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.client.txn.transaction import Transaction
 from raftkv.daemons.coordinator.broadcasts import Groups
@@ -108,11 +109,11 @@ def prefix_deletion_ignores_other_tasks(patch: pytest.MonkeyPatch) -> None:
 
 
 def late_call_aborts(patch: pytest.MonkeyPatch) -> None:
-    async def fail(self: Transaction, error: RaftKVError) -> NoReturn:
+    async def fail(self: TransactionCore, error: RaftKVError) -> NoReturn:
         await self._abort(error)
         raise error
 
-    patch.setattr(Transaction, "_fail", fail)
+    patch.setattr(TransactionCore, "_fail", fail)
 
 
 def late_at_group_1(kind: type[TxnCommand]) -> Patch:

@@ -67,6 +67,8 @@ NO_OPTIONS = OptionValues()
 
 TIMEOUT: Named[float | None] = Named("timeout", None)
 OUTPUT: Named[str | None] = Named("output", None)
+VERSION = Named("version", False)
+INSECURE = Named("insecure", False)
 SNAPSHOT = Named("snapshot", False)
 YES = Named("yes", False)
 DRY_RUN = Named("dry_run", False)

@@ -21,7 +21,7 @@ from raftkv.cli.interpreter.command_table import (
     nearest_name,
 )
 from raftkv.cli.interpreter.databases import in_database
-from raftkv.cli.interpreter.options import OptionValues
+from raftkv.cli.interpreter.options import INSECURE, VERSION, OptionValues
 from raftkv.cli.interpreter.slips import refuse_semicolon, refuse_shell_syntax, refuse_slips
 from raftkv.cli.interpreter.words import SHELL_SYNTAX, Word, show_word
 from raftkv.client.settings import SWITCH_TEXTS
@@ -129,7 +129,7 @@ def parse(
         name, option, text = _option(table, named, known, word.data)
         if option.program_only and on_a_line:
             raise UsageError(f"{name} is allowed only on the command line of {table.program}, not in a script or shell")
-        if name == "--file" and text is not None:
+        if name in VALUE_FILE.names and text is not None:
             joined_file = True
         if option.parse is not None and text is None:
             following = next(rest, None)
@@ -149,7 +149,7 @@ def parse(
         raise UsageError(repeated)
     if joined_file and command_row is not None and VALUE_FILE in command_row.options:  # it may be a visitor's text
         raise UsageError("write --file PATH as two arguments; if --file=… is a key or a value, put -- before it")
-    if "version" in given and command_row is not None and (command_row.writes or plain[1:]):
+    if VERSION.key in given and command_row is not None and (command_row.writes or plain[1:]):
         raise _foreign_option(table, command_row, "--version")  # it would print the version, and skip the command
     if on_a_line and command_row is not None and command_row.is_destructive:
         refuse_shell_syntax(command_row, plain[1:])
@@ -175,7 +175,7 @@ def parse(
     return Parsed(
         command_row,
         tuple(word.data for word in words_after),
-        OptionValues({key: value for key, value in options.items() if value is not False or key == "insecure"}),
+        OptionValues({key: value for key, value in options.items() if value is not False or key == INSECURE.key}),
         tuple(word.quoted for word in words_after),
         tuple(word.data for word in program or ()),
         0 if literal_from is None else max(len(plain) - literal_from, 0),

@@ -24,7 +24,7 @@ UnixUs = Annotated[int, Meta(ge=0, lt=1 << 57)]
 class RuleState(Struct, array_like=True, gc=False):
     """A retention rule in one shard. `machines/shardkv/changes/journals.py` describes the fields.
 
-    `now_us` is the time of the read, by the clock that will stamp the shard's next records. If the journal is
+    `now_us` is the time of the read, by the clock that will timestamp the shard's next records. If the journal is
     empty, `unrecorded` is what its only `JournalPage` would have.
     """
 
