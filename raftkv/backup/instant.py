@@ -67,7 +67,7 @@ class Copy(NamedTuple):
 
 
 class Instant(NamedTuple):
-    """The cluster at one instant: the copies of all groups. No write barrier held longer than `write_barrier_s`."""
+    """A consistent copy of all groups. No write barrier held longer than `write_barrier_s`."""
 
     manifest: Manifest
     copies: tuple[Copy, ...]

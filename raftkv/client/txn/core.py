@@ -93,7 +93,7 @@ class TransactionCore:
         self._versions: dict[bytes, int] = {}
         """The version of each key when it was first read or locked."""
         self._read_together = 0
-        """How many keys the first `read_ahead` has read at one instant; 0 if it took several requests. A transaction
+        """How many keys the first `read_ahead` has read atomically; 0 if it took several requests. A transaction
         that only reads, and only these, is committed without a check."""
         self._values: dict[bytes, Value | None] = {}
         self._ranges: ScannedRanges | None = None
@@ -217,7 +217,7 @@ class TransactionCore:
             self._check_open()
         if self._flags & UNCONFIRMED:
             self._is_confirmed = False
-        if key not in self._values:  # else somebody else has read it meanwhile
+        if key not in self._values:  # else another task has read it meanwhile
             task_meter.get().note_kept(0 if value is None else len(value.value))
             await self._note_version(key, version)
             self._values[key] = value
