@@ -45,7 +45,7 @@ class Bucket:
     def __init__(self, objects: Objects) -> None:
         self.url = objects.url
         self.catalog = Catalog(self.url, {})
-        self._objects = objects
+        self.objects = objects
         self._note = objects.note
         self._writer = Holder(objects, is_writer=True)
         self._manifests: dict[str, Stored] = {}
@@ -56,11 +56,11 @@ class Bucket:
 
     async def read_catalog(self, ledger: Ledger | None = None) -> Catalog:
         """Read the manifests that are listed, that the ledger names, or that are numbered next to one of these."""
-        listed = await self._objects.list_top()
+        listed = await self.objects.list_top()
         if ledger is None:
             ledger = Ledger()
             with suppress(LedgerDamaged):  # a restore must not depend on it
-                ledger = (await read_ledger(self._objects)).ledger
+                ledger = (await read_ledger(self.objects)).ledger
         expected = {*filter(may_be_manifest, listed), *ledger.manifests}
         found: dict[str, Stored] = {}
         problems: dict[str, str] = {}
@@ -69,7 +69,7 @@ class Bucket:
             stored = self._manifests.get(name)
             try:
                 if stored is None or name not in listed or listed[name].etag != stored.stat.etag:
-                    stored = await self._objects.read(name, MANIFEST_BYTES_MAX)
+                    stored = await self.objects.read(name, MANIFEST_BYTES_MAX)
             except StoreRefused as error:
                 if name in expected:  # some stores refuse to say that an object doesn't exist
                     problems[name] = str(error)
@@ -95,10 +95,10 @@ class Bucket:
         paths = decode_manifest(content, f"{self.url}/{name}").files
         if any(fingerprint(path) in ledger.doomed for path in paths):
             return True
-        return None in await gather_ordered(map(self._objects.size_of, paths), READS_AT_ONCE)
+        return None in await gather_ordered(map(self.objects.size_of, paths), READS_AT_ONCE)
 
     async def _read_manifest(self, name: str) -> Manifest:
-        if (stored := await self._objects.read(name, MANIFEST_BYTES_MAX)) is None:
+        if (stored := await self.objects.read(name, MANIFEST_BYTES_MAX)) is None:
             raise BackupError(f"{self.url}/{name} doesn't exist: `raftkv-ctl backups` lists the backups")
         return decode_manifest(stored.content, f"{self.url}/{name}")
 
@@ -110,7 +110,7 @@ class Bucket:
         async with self._writer.holding():
             await self._writer.check_conditions()
             self.catalog = await self.read_catalog(self._writer.ledger)
-            self._files = await self._objects.list_below(FILES)
+            self._files = await self.objects.list_below(FILES)
             yield
 
     def stores(self) -> list[str]:
@@ -153,7 +153,7 @@ class Bucket:
         self, path: str, part: Part, source: Callable[[], AsyncIterator[bytes]], progress: _Progress
     ) -> None:
         for _ in range(ATTEMPTS_MIN):
-            is_proven = await self._objects.upload(path, part.size_bytes, lambda: progress.of(source()))
+            is_proven = await self.objects.upload(path, part.size_bytes, lambda: progress.of(source()))
             if is_proven or await self._is_intact(path, part):
                 return
         raise BackupError(f"{self.url}/{path} differs from what was written: check the store and the network")
@@ -178,12 +178,12 @@ class Bucket:
             ledger.unconfirmed.add(fingerprint(content))
 
         await self._writer.change(announce)
-        failures = self._objects.failures
-        is_written = await self._objects.put_if(name, content, None)
+        failures = self.objects.failures
+        is_written = await self.objects.put_if(name, content, None)
         if not is_written:
-            stored = await self._objects.read(name, len(content))
+            stored = await self.objects.read(name, len(content))
             is_written = stored is not None and stored.content == content
-        settled = {fingerprint(content)} if failures == self._objects.failures else set()
+        settled = {fingerprint(content)} if failures == self.objects.failures else set()
 
         def confirm(ledger: Ledger) -> None:
             ledger.unconfirmed -= settled
@@ -195,7 +195,7 @@ class Bucket:
         except LeaseLost:
             await self.read_catalog()
             if name in self._void:
-                await self._objects.delete([name])
+                await self.objects.delete([name])
             raise
         return is_written
 
@@ -210,10 +210,10 @@ class Bucket:
             await self._writer.change(self._check_no_restore)
             for name in self._void:
                 self._note(f"deleting {self.url}/{name}, which an interrupted backup wrote after it had lost its files")
-            await self._objects.delete(expired)
+            await self.objects.delete(expired)
             self._manifests = {name: stored for name, stored in self._manifests.items() if name not in expired}
             catalog = await self.read_catalog(self._writer.ledger)  # one of them may have been copied meanwhile
-        _, unused = catalog.garbage(None, await self._objects.list_below(FILES))
+        _, unused = catalog.garbage(None, await self.objects.list_below(FILES))
         spared: set[str] = set()
         if missing := self._missing.difference(expired):
             # It may have been renamed, and the listing may not show the new name yet.
@@ -241,9 +241,9 @@ class Bucket:
             ledger.doomed |= marks
 
         await self._writer.change(doom)
-        failures = self._objects.failures
-        await self._objects.delete(paths)
-        if failures == self._objects.failures:
+        failures = self.objects.failures
+        await self.objects.delete(paths)
+        if failures == self.objects.failures:
             await self._writer.change(lambda ledger: ledger.doomed.difference_update(marks))
 
     # ---- reading one
@@ -253,10 +253,10 @@ class Bucket:
         """Yield the manifest with a name, or else the latest by `at_ms`. Try to stop deletions during the block."""
         manifest = await self._read_manifest(name) if name else None
         async with AsyncExitStack() as stack:
-            if name or any(map(may_be_manifest, await self._objects.list_top())):  # leave nothing at a mistyped prefix
+            if name or any(map(may_be_manifest, await self.objects.list_top())):  # leave nothing at a mistyped prefix
                 try:
                     async with asyncio.timeout(READER_WAIT_S):
-                        await stack.enter_async_context(Holder(self._objects, is_writer=False).holding())
+                        await stack.enter_async_context(Holder(self.objects, is_writer=False).holding())
                 except (BackupError, TimeoutError):
                     self._note(f"{self.url}/{LEDGER} can't be updated, so `Backup --keep` may delete what this reads")
             yield manifest or (await self.read_catalog()).latest(at_ms)
@@ -276,7 +276,7 @@ class Bucket:
         """Yield the bytes of a file. Raise FileDamaged at the end if they are wrong."""
         size_bytes = crc = 0
         try:
-            async for chunk in self._objects.chunks(path):
+            async for chunk in self.objects.chunks(path):
                 size_bytes, crc = size_bytes + len(chunk), zlib.crc32(chunk, crc)
                 if size_bytes <= part.size_bytes:
                     yield chunk

@@ -123,6 +123,11 @@ def is_about_checksum(error: Exception) -> bool:
     return reply.status == 400 and not reply.is_transient and bool(re.search("(?i)content-?md5|checksum", str(reply)))
 
 
+def is_beyond_end(error: Exception) -> bool:
+    """Whether the requested range starts at or after the end of the object."""
+    return _reply_in(str(error)).status == 416
+
+
 def _reply_in(text: str) -> _Reply:
     message = _search(r"<Message>([^<]*)<", text) or _search(r"failed for key .*?: (.*) \(code: ", text)
     body = _search(r"status code: \d{3}[^:\n]*: ([^<\n]+)", text)

@@ -12,14 +12,13 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import S3Store
 
-from raftkv.backup.diagnosis import NO_STORE, Panic, explain, is_about_checksum, is_web_page
+from raftkv.backup.diagnosis import NO_STORE, Panic, explain, is_about_checksum, is_beyond_end, is_web_page
 from raftkv.backup.errors import BackupError, StoreRefused
 from raftkv.backup.settings import read_settings
 from raftkv.backup.variables import quoted
@@ -36,6 +35,8 @@ PARTS_AT_ONCE = 2
 SMALL_BYTES = 64 << 10
 """If an upload of at most this size times out, the cause is not a slow link."""
 RANGE_BYTES = 8 << 20
+PAGE_NAMES = 1000
+"""The most that S3 lists in one reply."""
 SILENCE_S = 30.0
 """A request fails after this long without a response. For uploads it doubles with each timeout, to suit slow links."""
 RETRY_S = 60.0
@@ -111,6 +112,17 @@ class Objects:
         retries: RetryConfig = {"retry_timeout": timedelta(seconds=SILENCE_S / 2)}
         self._upload_timeout_s = timeout_s
         self._uploader = self._client({"timeout": timedelta(seconds=timeout_s)}, retries)
+        self._single_uploader = self._client({"timeout": timedelta(seconds=timeout_s)}, {"max_retries": 0})
+
+    @contextmanager
+    def _adapting_timeout(self, size_bytes: int) -> Iterator[None]:
+        timeout_s = self._upload_timeout_s
+        try:
+            yield
+        except BaseError as error:
+            if "kind: Timeout" in str(error) and size_bytes > SMALL_BYTES and timeout_s == self._upload_timeout_s:
+                self._set_upload_timeout(2 * timeout_s)
+            raise
 
     async def list_top(self) -> dict[str, Stat]:
         """List the objects directly below the prefix. Like any listing, this may be stale."""
@@ -131,6 +143,22 @@ class Objects:
     async def list_below(self, folder: str) -> dict[str, Stat]:
         return _stats(await self._retry("list", folder, lambda: self._store.list(folder).collect_async()))
 
+    async def list_folders(self, folder: str) -> list[str]:
+        """Return the names of the immediate subfolders, in ascending order."""
+        listing = await self._retry("list", folder, lambda: self._store.list_with_delimiter_async(folder))
+        return sorted(path.rpartition("/")[2] for path in listing["common_prefixes"])
+
+    async def list_after(self, folder: str, after: str) -> list[str]:
+        """Return one page of the names that sort after `after`, in ascending order. All are relative to the folder."""
+
+        async def request() -> list[str]:
+            offset = f"{folder}/{after}" if after else None
+            async for page in self._store.list(folder, offset=offset, chunk_size=PAGE_NAMES):
+                return sorted(meta["path"].removeprefix(f"{folder}/") for meta in page)
+            return []
+
+        return await self._retry("list", folder, request)
+
     async def read(self, name: str, bytes_max: int) -> Stored | None:
         """Return an object, or None if it doesn't exist. Reading stops once it has more than `bytes_max`."""
 
@@ -145,6 +173,19 @@ class Objects:
 
         return await self._if_exists(name, request)
 
+    async def read_range(self, name: str, start: int, length: int) -> bytes | None:
+        """Return the bytes that an object has in a range that isn't empty, or None if the object doesn't exist."""
+
+        async def request() -> bytes:
+            try:
+                return bytes(await self._store.get_range_async(name, start=start, length=length))
+            except BaseError as error:
+                if is_beyond_end(error):
+                    return b""
+                raise
+
+        return await self._if_exists(name, request)
+
     async def size_of(self, name: str) -> int | None:
         meta = await self._if_exists(name, lambda: self._store.head_async(name))
         return None if meta is None else meta["size"]
@@ -154,10 +195,9 @@ class Objects:
         if (size_bytes := await self.size_of(name)) is None:
             raise FileNotFoundError(name)
         for start in range(0, size_bytes, RANGE_BYTES):
-            request = partial(self._store.get_range_async, name, start=start, length=RANGE_BYTES)
-            if (chunk := await self._if_exists(name, request)) is None:
+            if (chunk := await self.read_range(name, start, RANGE_BYTES)) is None:
                 raise FileNotFoundError(name)
-            yield bytes(chunk)
+            yield chunk
 
     async def _if_exists(self, name: str, request: Callable[[], Awaitable[T]]) -> T | None:
         async def attempt() -> T | None:
@@ -175,11 +215,17 @@ class Objects:
 
         After a lost reply, False may also mean that an earlier attempt has written it.
         """
+        failures, is_large = self.failures, len(content) > SMALL_BYTES
 
         async def attempt() -> str | None:
+            # A store that refuses a large body may close the connection before its reply can be read.
+            if is_large and etag is None and self.failures > failures and await self.size_of(name) is not None:
+                return None
             tag = etag.strip('"') if etag and self.unquotes_etags else etag
+            store = self._single_uploader if is_large else self._store
             try:
-                result = await self._store.put_async(name, content, mode="create" if tag is None else {"e_tag": tag})
+                with self._adapting_timeout(len(content)):
+                    result = await store.put_async(name, content, mode="create" if tag is None else {"e_tag": tag})
             except (AlreadyExistsError, PreconditionError):
                 return None
             return result["e_tag"] or ""
@@ -209,16 +255,11 @@ class Objects:
                     digests.append(hashlib.md5(part, usedforsecurity=False).digest())
                     yield part
 
-            timeout_s = self._upload_timeout_s
             content = parts() if size_bytes > PART_BYTES else b"".join([part async for part in parts()])
-            try:
+            with self._adapting_timeout(size_bytes):
                 result = await self._uploader.put_async(
                     name, content, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE
                 )
-            except BaseError as error:
-                if "kind: Timeout" in str(error) and size_bytes > SMALL_BYTES and timeout_s == self._upload_timeout_s:
-                    self._set_upload_timeout(2 * timeout_s)
-                raise
             of_parts = f"{hashlib.md5(b''.join(digests), usedforsecurity=False).hexdigest()}-{len(digests)}"
             return (result["e_tag"] or "").strip('"') == (of_parts if size_bytes > PART_BYTES else digests[0].hex())
 

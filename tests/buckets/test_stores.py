@@ -54,7 +54,7 @@ def test_backups_and_retention_adapt_to_the_store(s3_server, proxy, url, quirk):
 def test_a_stale_read_never_overwrites_the_ledger_of_a_store_that_ignores_unquoted_conditions(s3_server, proxy, url):
     objects = s3_server.objects(url)
     objects.put(ledger.LEDGER, ledger._encode(ledger.Ledger()))
-    stale = [asyncio.run(ledger.read_ledger(bucket_at(url)._objects)) for _ in range(3)]
+    stale = [asyncio.run(ledger.read_ledger(bucket_at(url).objects)) for _ in range(3)]
     objects.put(ledger.LEDGER, ledger._encode(ledger.Ledger(last_number=7)))
     read_ledger = ledger.read_ledger
 
@@ -68,7 +68,7 @@ def test_a_stale_read_never_overwrites_the_ledger_of_a_store_that_ignores_unquot
         return request.forward()
 
     async def hold():
-        async with (holder := ledger.Holder(bucket_at(url)._objects, is_writer=False)).holding():
+        async with (holder := ledger.Holder(bucket_at(url).objects, is_writer=False)).holding():
             return holder.ledger.last_number
 
     proxy.rule = ignore_unquoted
@@ -87,7 +87,7 @@ def test_explicit_keys_ignore_the_endpoints_of_roles(proxy, url, monkeypatch, na
 def test_a_restore_holds_its_lease_without_quotes(proxy, url):
     async def restore():
         async with bucket_at(url, pytest.fail).reading():
-            assert (await ledger.read_ledger(bucket_at(url)._objects)).ledger.leases
+            assert (await ledger.read_ledger(bucket_at(url).objects)).ledger.leases
 
     asyncio.run(back_up(bucket_at(url), Files("a")))
     proxy.rule = lambda request: refuse_quotes(request) or request.forward()

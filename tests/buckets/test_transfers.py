@@ -154,11 +154,11 @@ def test_all_groups_are_sent_at_once(proxy, url):
 def test_the_timeout_of_uploads_grows_to_suit_a_slow_link(proxy, url, monkeypatch):
     bucket, counter, over = bucket_at(url), itertools.count(), threading.Event()
     monkeypatch.setattr(s3, "SILENCE_S", 0.05)
-    bucket._objects._set_upload_timeout(0.05)
+    bucket.objects._set_upload_timeout(0.05)
     proxy.rule = lambda it: (it.is_upload and next(counter) < 2 and over.wait(HANG_S), it.forward())[1]
     asyncio.run(back_up(bucket, Files("a", repeats=s3.SMALL_BYTES + 1)))
     over.set()
-    assert bucket._objects._upload_timeout_s >= 0.2
+    assert bucket.objects._upload_timeout_s >= 0.2
 
 
 @pytest.mark.parametrize(
