@@ -24,6 +24,7 @@ Files:
     directory   incremental backups in a directory, which share unchanged files
     bucket      the same in an S3 bucket
     ledger      the leases and fences that replace file locks in a bucket
+    sparse      reads a backup in a bucket, and downloads only the blocks that are read
     s3          requests to an object store, with retries
     settings    the store's endpoint and keys, from the environment
     credentials the keys of an AWS profile or a role

@@ -36,7 +36,6 @@ READER_WAIT_S = 20.0
 """A restore goes on without a lease after this long, because a full store must not prevent it."""
 DELETES_AT_ONCE = 200
 """A command that is killed while it deletes leaves at most this many entries in the ledger."""
-"""A backup warns if the clock that dates it is further from the store's."""
 
 
 class Bucket:
@@ -263,16 +262,16 @@ class Bucket:
 
     async def download(self, manifest: Manifest, directory: Directory, advance: Advance) -> None:
         """Copy a backup's files into a directory. Raise BackupError if one isn't as the manifest says, and OSError."""
+        downloads = (self.download_file(*each, directory, advance) for each in manifest.files.items())
+        await gather_ordered(downloads, READS_AT_ONCE)
 
-        async def download(path: str, part: Part) -> None:
-            progress = _Progress(advance)
-            with suppress(FileDamaged):  # possibly in transit
-                return await directory.store(path, progress.of(self._chunks(path, part)), lambda _: None)
-            await directory.store(path, progress.of(self._chunks(path, part)), lambda _: None)
+    async def download_file(self, path: str, part: Part, directory: Directory, advance: Advance) -> None:
+        progress = _Progress(advance)
+        with suppress(FileDamaged):  # possibly in transit
+            return await directory.store(path, progress.of(self.chunks(path, part)), lambda _: None)
+        await directory.store(path, progress.of(self.chunks(path, part)), lambda _: None)
 
-        await gather_ordered((download(*each) for each in manifest.files.items()), READS_AT_ONCE)
-
-    async def _chunks(self, path: str, part: Part) -> AsyncIterator[bytes]:
+    async def chunks(self, path: str, part: Part) -> AsyncIterator[bytes]:
         """Yield the bytes of a file. Raise FileDamaged at the end if they are wrong."""
         size_bytes = crc = 0
         try:
@@ -288,7 +287,7 @@ class Bucket:
 
     async def _is_intact(self, path: str, part: Part) -> bool:
         with suppress(FileDamaged):
-            async for _ in self._chunks(path, part):
+            async for _ in self.chunks(path, part):
                 pass
             return True
         return False

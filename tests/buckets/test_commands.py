@@ -1,6 +1,7 @@
 """`backup`, `backups` and `restore` with s3:// URLs, on real daemons."""
 
 import asyncio
+import itertools
 import json
 import random
 import shlex
@@ -62,6 +63,35 @@ def test_a_bucket_and_a_directory_hold_the_same_backups(s3_server, source, url, 
         result(target, "restore", url)
         assert stored(target, b"user:") == PAIRS
         assert "the backups of another cluster" in ctl(target, "backup", url).err
+
+
+def test_a_partial_restore_downloads_only_a_part(proxy, url, tmp_path):
+    pairs, received = {b"%d:%d" % divmod(n, 100): random.Random(n).randbytes(4_000) for n in range(3_000)}, []
+    proxy.rule = lambda request: (reply := request.forward(), received.append(len(reply.body)))[0]
+    cluster = Cluster(tmp_path / "kv", groups=1, replicas=1, controllers=1, shards=4)
+    with running(cluster), cluster.client() as kv:
+        for half in (list(pairs)[::2], list(pairs)[1::2]):
+            kv.run_transaction(lambda txn, half=half: [txn.put(key, pairs[key]) for key in half])
+        size_bytes = result(cluster, "backup", url)["bytes"]
+        for words, share in {"--key 7:7": 0.1, "--only 7:": 0.2, "--shards 1": 0.6, "--only-users": 0.1}.items():
+            received.clear()
+            assert ctl(cluster, "restore", url, *words.split()).code == 0
+            assert sum(received) < share * size_bytes, words
+        kv.run_transaction(lambda txn: [txn.delete(key) for key in pairs if key.startswith(b"7:")])
+
+        def lose_blocks(request):
+            is_late = request.path.endswith(".sst") and next(counter) >= requests - 1
+            return error(404, "NoSuchKey") if is_late else request.forward()
+
+        proxy.requests.clear()
+        assert ctl(cluster, "restore", url, "--only", "7:", "--dry-run").code == 0
+        requests, counter = sum(path.endswith(".sst") for _, path, _ in proxy.requests), itertools.count()
+        proxy.rule = lose_blocks
+        assert ".sst is missing" in ctl(cluster, "restore", url, "--only", "7:").err
+        assert stored(cluster, b"7:") == {}, "the last download precedes the first write"
+        proxy.rule = Request.forward
+        assert result(cluster, "restore", url, "--only", "7:")["keys"] == 100
+        assert stored(cluster) == pairs
 
 
 def run_rclone_script(s3_server, cluster, directory, url, keep):

@@ -82,6 +82,8 @@ class _Source(NamedTuple):
     cleanup: AsyncExitStack
     is_stream: bool = False
     open_at: str = ""
+    preread: Selection | None = None
+    """What `open` reads of a `SparseDirectory`, so that a failed download changes nothing in the cluster."""
 
     async def open(self) -> Contents:
         """Verify all files against the manifest, and open them. Raise BackupError if they must not be restored."""
@@ -94,6 +96,8 @@ class _Source(NamedTuple):
                 f"{self.open_at}, and nothing was changed: secure it first (see `raftkv manual security`), or use "
                 "--insecure"
             )
+        if self.preread:
+            await count_contents(contents, self.preread.pairs(contents))
         return contents
 
 
@@ -196,6 +200,12 @@ async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack)
         raise UsageError(AT_NEEDS_SEVERAL_BACKUPS)
     lease = await cleanup.enter_async_context(AsyncExitStack())
     manifest = await lease.enter_async_context(bucket.reading(name, call.get(AT)))
+    if _reads_a_part(call):
+        from raftkv.backup.sparse import SparseDirectory
+
+        selection = None if call.get(ONLY_USERS) else Selection.of(call)
+        sparse = SparseDirectory(cleanup.enter_context(scratch_directory()), bucket, manifest)
+        return _Source(manifest, sparse, sparse.prepare, cleanup, preread=selection)
     directory = _scratch(cleanup, manifest, "download the backup")
 
     async def load(advance: Advance) -> None:
@@ -203,6 +213,12 @@ async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack)
             await bucket.download(manifest, directory, advance)
 
     return _Source(manifest, directory, load, cleanup)
+
+
+def _reads_a_part(call: Call) -> bool:
+    """--check verifies all files, whatever it selects."""
+    selection = Selection.of(call)
+    return not call.get(CHECK) and any((call.get(ONLY_USERS), selection.keys, selection.shards, *selection.prefixes))
 
 
 def _scratch(cleanup: AsyncExitStack, manifest: Manifest, purpose: str) -> Directory:
