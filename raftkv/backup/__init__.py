@@ -26,6 +26,7 @@ Files:
     ledger      the leases and fences that replace file locks in a bucket
     sparse      reads a backup in a bucket, and downloads only the blocks that are read
     s3          requests to an object store, with retries
+    raw_listing lists a bucket that has names which obstore can't represent
     settings    the store's endpoint and keys, from the environment
     credentials the keys of an AWS profile or a role
     variables   checks the AWS_* variables, and removes secrets from messages

@@ -101,9 +101,6 @@ def explain(error: Exception, verb: str, settings: Settings, has_succeeded: bool
         return Failure(settings.credentials.problem, is_transient=True)
     if isinstance(error, Panic):
         return Failure("obstore can't build the request", "check the AWS_* environment variables")
-    if isinstance(error, InvalidPathError):
-        name = quoted(_search(r'path: "(.*)"', text))
-        return Failure(f"the name of the object {name} is not supported", "delete that object with another tool")
     reply = _reply_in(text)
     if reply.code or (reply.status == 403 and not reply.message and not is_web_page(text)):  # HEAD has no body
         return _of_store(reply, verb, settings.origin)
@@ -121,6 +118,11 @@ def is_about_checksum(error: Exception) -> bool:
     """Whether the store refused a request because it has a checksum header, or because it has none."""
     reply = _reply_in(str(error))
     return reply.status == 400 and not reply.is_transient and bool(re.search("(?i)content-?md5|checksum", str(reply)))
+
+
+def is_about_a_name(error: Exception) -> bool:
+    """Whether a listing has a name that obstore can't represent."""
+    return isinstance(error, InvalidPathError) or "InvalidCharRef" in str(error)
 
 
 def is_beyond_end(error: Exception) -> bool:

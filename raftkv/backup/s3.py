@@ -12,14 +12,25 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from obstore import sign_async
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import S3Store
 
-from raftkv.backup.diagnosis import NO_STORE, Panic, explain, is_about_checksum, is_beyond_end, is_web_page
+from raftkv.backup.diagnosis import (
+    NO_STORE,
+    Panic,
+    explain,
+    is_about_a_name,
+    is_about_checksum,
+    is_beyond_end,
+    is_web_page,
+)
 from raftkv.backup.errors import BackupError, StoreRefused
+from raftkv.backup.raw_listing import Page, read_page
 from raftkv.backup.settings import read_settings
 from raftkv.backup.variables import quoted
 
@@ -91,12 +102,12 @@ class Objects:
         self._store = self._client({"timeout": "1h", "read_timeout": timedelta(seconds=SILENCE_S)}, {"max_retries": 0})
         self._set_upload_timeout(upload_timeout_s)
 
-    def _client(self, options: ClientConfig, retries: RetryConfig) -> S3Store:
+    def _client(self, options: ClientConfig, retries: RetryConfig, *, is_prefixed: bool = True) -> S3Store:
         options["allow_http"] = self._endpoint.lower().startswith("http:")
         try:
             return S3Store(
                 self._bucket,
-                prefix=self._prefix or None,
+                prefix=self._prefix if self._prefix and is_prefixed else None,
                 config=self._settings.config,
                 client_options=options,
                 retry_config=retries,
@@ -126,10 +137,10 @@ class Objects:
 
     async def list_top(self) -> dict[str, Stat]:
         """List the objects directly below the prefix. Like any listing, this may be stale."""
-        listing = await self._retry("list", "", self._store.list_with_delimiter_async)
-        if not listing["objects"]:  # the library reads a web page as an empty listing
+        objects = (await self._list("", is_deep=False)).objects
+        if not objects:  # the library reads a web page as an empty listing
             await self.check_endpoint()
-        return _stats(listing["objects"])
+        return _stats(objects)
 
     async def check_endpoint(self) -> None:
         """Raise StoreRefused if the endpoint answers the request for a missing object with content or a web page."""
@@ -141,23 +152,58 @@ class Objects:
         raise StoreRefused(f"can't read {self.url} at {self._endpoint}: {NO_STORE}")
 
     async def list_below(self, folder: str) -> dict[str, Stat]:
-        return _stats(await self._retry("list", folder, lambda: self._store.list(folder).collect_async()))
+        return _stats((await self._list(folder)).objects)
 
     async def list_folders(self, folder: str) -> list[str]:
         """Return the names of the immediate subfolders, in ascending order."""
-        listing = await self._retry("list", folder, lambda: self._store.list_with_delimiter_async(folder))
-        return sorted(path.rpartition("/")[2] for path in listing["common_prefixes"])
+        return sorted(path.rpartition("/")[2] for path in (await self._list(folder, is_deep=False)).folders)
 
     async def list_after(self, folder: str, after: str) -> list[str]:
         """Return one page of the names that sort after `after`, in ascending order. All are relative to the folder."""
+        page = await self._list(folder, after=after)
+        return sorted(meta["path"].removeprefix(f"{folder}/") for meta in page.objects)
 
-        async def request() -> list[str]:
-            offset = f"{folder}/{after}" if after else None
-            async for page in self._store.list(folder, offset=offset, chunk_size=PAGE_NAMES):
-                return sorted(meta["path"].removeprefix(f"{folder}/") for meta in page)
-            return []
+    async def _list(self, folder: str, *, is_deep: bool = True, after: str | None = None) -> Page:
+        """List the names that the library can request. With `after`, stop at the first page that has one."""
+        offset = f"{folder}/{after}" if after else None
 
-        return await self._retry("list", folder, request)
+        async def request() -> Page:
+            if not is_deep:
+                listing = await self._store.list_with_delimiter_async(folder)
+                return Page(list(listing["objects"]), list(listing["common_prefixes"]))
+            stream = self._store.list(folder, offset=offset, chunk_size=PAGE_NAMES)
+            if after is None:
+                return Page(list(await stream.collect_async()), [])
+            async for chunk in stream:  # the library drops the slash of a folder's marker, which moves it forward
+                if objects := [meta for meta in chunk if meta["path"] > f"{folder}/{after}"]:
+                    return Page(objects, [])
+            return Page([], [])
+
+        async def attempt() -> Page | None:
+            try:
+                return await request()
+            except BaseError as error:
+                if is_about_a_name(error):
+                    return None
+                raise
+
+        page = await self._retry("list", folder, attempt)
+        # Some stores write U+FFFD in place of a character that XML lacks.
+        if page and "\ufffd" not in "".join([*page.folders, *(meta["path"] for meta in page.objects)]):
+            return page
+        prefix, found = self._prefix and f"{self._prefix}/", Page([], [])
+        query = {"prefix": prefix + (folder and f"{folder}/"), "delimiter": "" if is_deep else "/"}
+        query |= {"start-after": prefix + offset if offset else "", "max-keys": str(PAGE_NAMES)}
+        sign = partial(sign_async, self._client({}, {}, is_prefixed=False), "GET", "any", timedelta(seconds=1))
+        url = await self._retry("list", folder, sign)
+        read = partial(asyncio.to_thread, read_page, url, self._settings, prefix, query, SILENCE_S)
+        while True:
+            page = await self._retry("list", folder, read)
+            found.objects.extend(page.objects)
+            found.folders.extend(page.folders)
+            if not page.token or (after is not None and page.objects):
+                return found
+            query["continuation-token"] = page.token
 
     async def read(self, name: str, bytes_max: int) -> Stored | None:
         """Return an object, or None if it doesn't exist. Reading stops once it has more than `bytes_max`."""

@@ -79,12 +79,6 @@ def test_a_refused_write_or_delete_names_its_permission(fails, serve):
     fails(r"can't delete .*\(AccessDenied No\).* have s3:DeleteObject$", lambda: asyncio.run(objects.delete(["a"])))
 
 
-def test_an_object_that_blocks_the_listing_is_named(fails, serve):
-    row = b"<Contents><Key>kv/a\x01</Key><Size>1</Size><LastModified>2020-01-01T00:00:00Z</LastModified></Contents>"
-    store = serve(Reply(200, b"<ListBucketResult>%s</ListBucketResult>" % row))
-    fails(r"the object kv/a\\u\{1\} is not supported: delete", **KEYS, AWS_ENDPOINT_URL=store)
-
-
 @pytest.mark.parametrize("body", [PAGE, b"<html><br></html>", b"OK", b""], ids=range(4))
 @pytest.mark.parametrize("action", [notes_of_listing, a_backup])
 def test_a_web_site_is_no_empty_bucket(fails, serve, body, action):
