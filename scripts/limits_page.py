@@ -86,11 +86,6 @@ _KNOWN_DEFECTS = """\
 - **One unreachable daemon disconnects all Pub/Sub subscribers**, because they
   [may have missed a message](../using/redis.md#pubsub), and Redis' protocol has no other way to report a gap. They
   are disconnected again when that daemon returns.
-- **Backups in [object storage](../operating/backup.md#object-storage) have three weaknesses:**
-  - If another program stores an object with a control character in its name under the backups' prefix, every listing
-    fails until you delete that object.
-  - Only a successful backup deletes old files, so failed backups can exhaust the bucket's quota.
-  - Every restore downloads the whole backup, even if it restores only some keys.
 - **A very large replica does extra disk work.** Once its storage engine has grown to thousands of table files, it
   [rewrites their list](../decisions/0038-engine-assumptions.md), the MANIFEST, at every flush, because the RocksDB
   in rocksdict can't raise that file's size limit while it is open. A restart ends this.

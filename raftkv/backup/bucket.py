@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import zlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
@@ -118,6 +118,7 @@ class Bucket:
     async def fetch(self, files: Files, advance: Advance) -> Manifest:
         """Upload the files that are missing or damaged. Return the manifest that has their paths in the bucket."""
         manifest = files.manifest._replace(groups=tuple(map(self._placed, files.manifest.groups)))
+        await self._make_room(manifest.files)
         ledger = self._writer.ledger
         previous = self.catalog.manifests.get(ledger.verified)
         verified = {
@@ -139,6 +140,29 @@ class Bucket:
         transfers = map(fetch, files.manifest.groups, manifest.groups)
         await self._writer.while_renewed(gather_ordered(transfers, GROUPS_AT_ONCE))
         return manifest
+
+    async def _make_room(self, needed: Collection[str]) -> None:
+        """Delete the files of failed backups that aren't `needed`, and record the ones that this backup will add.
+
+        Only recorded files are deleted. Others may just look unused, because the listing hides their manifest.
+        """
+        left = {path for path in self._files if fingerprint(path) in self._writer.ledger.unpublished}
+        try:
+            if unneeded := left.difference(needed):
+                await self._delete_files(unused := self.catalog.garbage(None, unneeded)[1])
+                left.difference_update(unused)
+        except BackupError as error:
+            self._note(f"the files of failed backups were not removed: {error}")
+        known = set(self._files).union(*(manifest.files for manifest in self.catalog.manifests.values()))
+        new = [path for path in needed if path not in known]
+        if self._missing:  # such a manifest may still appear, and need a file that the listing hides
+            sizes = await gather_ordered(map(self.objects.size_of, new), READS_AT_ONCE)
+            new = [path for path, size_bytes in zip(new, sizes, strict=True) if size_bytes is None]
+
+        def record(ledger: Ledger) -> None:
+            ledger.unpublished = set(map(fingerprint, [*left, *new]))
+
+        await self._writer.change(record)
 
     def _placed(self, group: GroupFiles) -> GroupFiles:
         """Choose the folder of a group's files: the one used last, unless a late delete request could hit one there."""
@@ -174,6 +198,7 @@ class Bucket:
         def announce(ledger: Ledger) -> None:
             ledger.last_number = manifest.number
             ledger.manifests.add(name)
+            ledger.unpublished.clear()
             ledger.unconfirmed.add(fingerprint(content))
 
         await self._writer.change(announce)
@@ -224,8 +249,7 @@ class Bucket:
             ledger.manifests, ledger.spared = set(catalog.manifests), spared
 
         await self._writer.change(record)
-        for start in range(0, len(unused), DELETES_AT_ONCE):
-            await self._delete_files(unused[start : start + DELETES_AT_ONCE])
+        await self._delete_files(unused)
         return len(old)
 
     def _check_no_restore(self, ledger: Ledger) -> None:
@@ -233,6 +257,10 @@ class Bucket:
             raise RestoreInProgress(f"a restore is reading {self.url}")
 
     async def _delete_files(self, paths: Sequence[str]) -> None:
+        for start in range(0, len(paths), DELETES_AT_ONCE):
+            await self._delete_batch(paths[start : start + DELETES_AT_ONCE])
+
+    async def _delete_batch(self, paths: Sequence[str]) -> None:
         marks = set(map(fingerprint, paths)) - self._writer.ledger.doomed
 
         def doom(ledger: Ledger) -> None:

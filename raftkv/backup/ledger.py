@@ -76,6 +76,8 @@ class Ledger(msgspec.Struct):
     """The contents of manifests that are being written. One that arrives late is void if it has lost a file."""
     spared: set[str] = set()
     """The paths of the unused files that the last backup kept, because a manifest was missing."""
+    unpublished: set[str] = set()
+    """The paths of the new files of the backups that haven't got as far as writing a manifest."""
     verified: str = ""
     """The manifest of the last backup. Its files were intact at `verified_s`, by the store's clock."""
     verified_s: float = 0.0

@@ -143,6 +143,75 @@ def test_no_failed_request_damages_a_backup(s3_server, proxy):
     assert next(nth for nth in itertools.count() if not fail_request(nth)) > 20
 
 
+def fail_to_add(url, names):
+    """Upload the files of a backup, and stop before its manifest. Return the names of those that were sent."""
+
+    async def upload():
+        async with (bucket := bucket_at(url)).writing():
+            await bucket.fetch(files, lambda _: None)
+
+    files = Files(names)
+    asyncio.run(upload())
+    return "".join(files.sent)
+
+
+def test_failed_backups_do_not_exhaust_a_quota(s3_server, proxy, url):
+    forward = proxy.rule
+    proxy.rule = lambda it: (
+        error(400, "QuotaExceeded") if it.is_upload and len(file_names(s3_server, url)) >= 4 else forward(it)
+    )
+    assert [fail_to_add(url, names) for names in ("abc", "cde")] == ["abc", "de"]
+    assert (add(url, "f"), file_names(s3_server, url)) == ("f", "f")
+    assert [fail_to_add(url, names) for names in ("fgh", "hij", "jkl")] == ["gh", "ij", "kl"]
+    assert (add(url, "lmn"), numbers(s3_server, url), file_names(s3_server, url)) == ("mn", [1, 2], "flmn")
+
+
+def test_a_failed_backup_deletes_no_file_of_a_hidden_manifest(s3_server, proxy, url):
+    fail_to_add(url, "a")
+    add(url, "a")
+    s3_server.objects(url).rename("backup-000001.json", "golden.json")
+    hide_from_listings(proxy, rb"(\.json|-a)")
+    fail_to_add(url, "ab")
+    hide_from_listings(proxy, rb"\.json")
+    fail_to_add(url, "c")
+    assert file_names(s3_server, url) == "ac"
+    s3_server.objects(url).delete(ledger.LEDGER)  # as in a copy of the prefix
+    for names in "de":
+        fail_to_add(url, names)
+    assert file_names(s3_server, url) == "ace"
+
+
+def test_the_file_of_a_failed_backup_stays_if_a_copied_manifest_needs_it(s3_server, url):
+    fail_to_add(url, "ab")
+    s3_server.objects(url).put("golden.json", Files("a").manifest.encode())
+    fail_to_add(url, "c")
+    assert file_names(s3_server, url) == "ac"
+
+
+def test_a_late_delete_of_the_file_of_a_failed_backup_damages_no_backup(s3_server, proxy, url):
+    fail_to_add(url, "a")
+    late = []
+    proxy.rule = lambda it: late.append(it) if it.is_delete and not late else it.forward()
+    fail_to_add(url, "b")
+    add(url, "a")
+    late[0].forward()
+    assert numbers(s3_server, url) == [1]
+
+
+def test_a_restore_postpones_the_removal_of_failed_backups(s3_server, url):
+    add(url, "a")
+    fail_to_add(url, "b")
+
+    async def restore():
+        async with bucket_at(url).reading():
+            await asyncio.to_thread(fail_to_add, url, "c")
+
+    asyncio.run(restore())
+    assert file_names(s3_server, url) == "abc"
+    fail_to_add(url, "d")
+    assert file_names(s3_server, url) == "ad"
+
+
 def test_an_unreadable_manifest_stops_retention(s3_server, url):
     add(url, "a")
     s3_server.objects(url).put("backup-000001.json", b"{")
