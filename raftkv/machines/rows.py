@@ -21,6 +21,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
                                                        were declared lost
     g b                                                the part of the loss records that a group must keep
     g z                                                the latest restore; at the controllers also the last backup
+    g j                                                the continuous backup, at the controllers
     g u NAME | g v                                     a user; the user table's numbers and authentication mode
     g q h | g q n ID | g q g ID | g q a ID             the node table: policy, a node, a group, an assignment
     m SHARD                                            the shard's meta row
@@ -39,6 +40,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
         r CLIENT SEQ    large reply                        q ID KEY     element of a blocking pop
         t BUCKET        delete marks                       t            the version below which there are no marks
         i            retention rules                       j DIGEST …   the journal of a retained prefix
+        w            the trail's chain and floor           w POSITION   the names of changed rows, for the follower
 """
 
 from __future__ import annotations
@@ -72,6 +74,7 @@ LOSS_PREFIX: Final = b"gx"
 LOST_COORDINATORS_KEY: Final = b"gy"
 BEGAN_KEY: Final = b"gb"
 RESTORE_KEY: Final = b"gz"
+FOLLOWER_KEY: Final = b"gj"
 USER_PREFIX: Final = b"gu"
 AUTH_KEY: Final = b"gv"
 NODE_TABLE_PREFIX: Final = b"gq"
@@ -95,6 +98,7 @@ KIND_RECEIPT: Final = b"q"
 KIND_MARKS: Final = b"t"
 KIND_RULES: Final = b"i"
 KIND_JOURNAL: Final = b"j"
+KIND_TRAIL: Final = b"w"
 NAMES_OF_KINDS: Final = {
     KIND_VALUE: "values",
     KIND_SESSION: "sessions",
@@ -111,6 +115,7 @@ NAMES_OF_KINDS: Final = {
     KIND_MARKS: "delete marks",
     KIND_RULES: "retention rules",
     KIND_JOURNAL: "journals",
+    KIND_TRAIL: "trails",
 }
 """What operators call the rows of each kind."""
 
@@ -122,6 +127,8 @@ FORMAT_OFFSET: Final = 0
 
 _U64 = struct.Struct(">Q")
 _SHARD_PREFIX = struct.Struct(">cHQI")
+SHARD_PREFIX_BYTES: Final = 15
+_PAGE_SUFFIX = struct.Struct(">9xQQ")
 _META_KEY = struct.Struct(">cH")
 _META = struct.Struct(">BBQIQQQ")
 _META_FORMAT = 0
@@ -323,6 +330,12 @@ def split_expiry_key(row_key: bytes) -> tuple[int, bytes]:
 def owner_id(key: bytes, generation: int) -> bytes:
     """Return the 16 bytes under which a collection's pages are stored. They don't depend on the key's shard."""
     return blake2b(key, digest_size=8).digest() + _U64.pack(generation)
+
+
+def split_page_suffix(suffix: bytes) -> tuple[bytes, int, int]:
+    """Return the owner ID, the generation and the number in a page's key after the shard's prefix."""
+    generation, number = _PAGE_SUFFIX.unpack(suffix)
+    return suffix[len(KIND_PAGE) : -_U64.size], generation, number
 
 
 def import_key(shard: int) -> bytes:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, cast, get_args
 
+from raftkv.machines.collections.operations import LIST_PUSH, NUMBER, SORTED_ADD, decode_operations
 from raftkv.machines.commands.base import Command, Invalid, SessionCommand
 from raftkv.machines.commands.controller import (
     AddUser,
@@ -27,7 +28,7 @@ from raftkv.machines.commands.controller import (
 )
 from raftkv.machines.commands.coordinator import Begin, End, Fence, RecordCommand
 from raftkv.machines.commands.keys import Clear, KeyWrite, Put, PutExpiring, Set, WriteRun
-from raftkv.machines.commands.maintenance import ApplyConfigWithLoss
+from raftkv.machines.commands.maintenance import ROOT_BYTES_MIN, ApplyConfigWithLoss, RestoreRows
 from raftkv.machines.commands.migration import ImportChunk, ImportInstall
 from raftkv.machines.commands.replicated import UpdateUsers
 from raftkv.machines.commands.transactions import (
@@ -51,7 +52,7 @@ from raftkv.machines.shard_map import ADDRESSES_MAX, GROUPS_MAX
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import is_txid
 from raftkv.protocol.cluster_versions import COLLECTIONS_VERSION, RANGES_VERSION
-from raftkv.protocol.errors import Malformed
+from raftkv.protocol.errors import Malformed, RaftKVError
 from raftkv.protocol.item_count import check_total_item_count
 from raftkv.protocol.limits import (
     GID_MAX,
@@ -315,6 +316,27 @@ def _loss(command: ApplyConfigWithLoss | DeclareLost, shards: int, cluster_versi
     return _require(_are_distinct(named), "a lost or kept shard is listed twice")
 
 
+# ---- restores
+
+
+def _restored_rows(command: RestoreRows, shards: int, cluster_version: int) -> Result | None:
+    for _, value, kind, _ in command.values:
+        if kind and value is not None and len(value) < ROOT_BYTES_MIN:
+            return bad_request("malformed restore command: a collection has no root")
+    is_valid = all(undo is None or _puts_back(undo) for _, _, undo in command.receipts)
+    return _require(is_valid, "malformed restore command: a receipt does not put one element back")
+
+
+def _puts_back(encoded: bytes) -> bool:
+    try:
+        operations = decode_operations(encoded)
+    except RaftKVError:
+        return False
+    return (
+        len(operations) == 1 and operations[0][NUMBER] in (LIST_PUSH, SORTED_ADD) and type(operations[0][-1]) is bytes
+    )
+
+
 # ---- groups
 
 
@@ -461,6 +483,7 @@ _RULES: Final[list[tuple[type[Command], Rule]]] = [
     *_for(ImportChunk, _rows),
     *_for(ImportInstall, _rows),
     *_for(ApplyConfigWithLoss, _loss),
+    *_for(RestoreRows, _restored_rows),
     *_for(Join, _join),
     *_for(LeaveCommand, _gids),
     *_for(DeclareLost, _role, _loss, _gids),

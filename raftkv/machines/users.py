@@ -22,7 +22,7 @@ from raftkv.machines.rows import AUTH_KEY, USER_PREFIX, prefix_end
 from raftkv.protocol.users import CERTIFICATE, Mode, User
 
 if TYPE_CHECKING:
-    from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.engine import Overlay, RowSource
 
 
 class UserTable:
@@ -37,7 +37,7 @@ class UserTable:
         self.num = self.revoked_num = self.removed_num = self.size_bytes = 0
         self.mode = Mode.OFF
 
-    def load(self, engine: StorageEngine | None) -> None:
+    def load(self, engine: RowSource | None) -> None:
         row = None if engine is None else engine.get(AUTH_KEY)
         self.num, mode, self.revoked_num, self.removed_num = (0, 0, 0, 0) if row is None else msgpack.unpackb(row)
         self.mode = Mode(mode)
@@ -91,6 +91,12 @@ class UserTable:
             self.num, self.mode, self.revoked_num = command.num, Mode(command.mode), command.revoked_num
             self.save(view)
         return [OK, self.num]
+
+
+def table_number(rows: RowSource) -> int:
+    """Return the `num` of the stored table, without loading it."""
+    row = rows.get(AUTH_KEY)
+    return 0 if row is None else int(msgpack.unpackb(row)[0])
 
 
 def size_of(name: str, user: User | None) -> int:

@@ -52,6 +52,9 @@ SECURE_VERSION: Final = 6
 WHOLE_JOURNALS_VERSION: Final = 6
 """From this version on, journals keep every old value, even if a log entry exceeds the leader's budget."""
 
+TRAILS_VERSION: Final = 6
+"""From this version on, a cluster can have a continuous backup, and can be restored from one."""
+
 DATABASES_PREFIX: Final = b"\xffredis-db"
 """The keys that begin like this belong to Redis' databases beyond 0. No text in UTF-8 does."""
 

@@ -119,7 +119,7 @@ class UncertainMachine(KvMachine):
         self._contested: dict[tuple[int, bytes], tuple[KeyRange, ...]] = {}
         """The ranges that an uncertain vote may have locked, by shard and txid. Writes to them are uncertain."""
         self._is_work_uncertain = False
-        self.shards.journals.is_enabled = False
+        self.shards.journals.is_enabled = self.shards.trails.is_enabled = False
         self.load(engine)
         for dead in self.dead_ranges():  # a shard that arrives later comes from the log alone
             holes.remove(*dead)

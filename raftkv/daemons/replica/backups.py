@@ -54,6 +54,7 @@ class _Copy:
     def __init__(self) -> None:
         self.held: list[list[int]] = []
         self.deciders: list[int] = []
+        self.trails: list[tuple[int, bytes, int]] = []
         self.outcome: asyncio.Future[Checkpoint | RaftKVError] = asyncio.get_running_loop().create_future()
         self.dropped = asyncio.Event()
         self.reading = asyncio.Lock()
@@ -147,6 +148,7 @@ class Backups:
             self._replica.check_readable()
             if (machine := self._machine) is not None:
                 copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
+                copy.trails = machine.shards.trails.positions()
             made = await self._store.copy_engine()
         if made.write_barrier != WriteBarrier(number, True):
             self._store.remove_copy(made)
@@ -159,7 +161,8 @@ class Backups:
         if not copy.outcome.done():
             return []
         checkpoint = _checkpoint_of(copy)
-        return [copy.held, self._store.identity.store_id, checkpoint.total_bytes, checkpoint.parts, copy.deciders]
+        store_id = self._store.identity.store_id
+        return [copy.held, store_id, checkpoint.total_bytes, checkpoint.parts, copy.deciders, copy.trails]
 
     async def _digest(self, number: int) -> list[object]:
         copy = self._use(number)

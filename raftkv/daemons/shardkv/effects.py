@@ -117,7 +117,7 @@ _BOOKKEEPING: Final[tuple[type[Command], ...]] = (
     maintenance.StopServing, maintenance.RestoreClose, replicated.AdvanceClusterTime, replicated.StoreAddresses,
     replicated.UpdateUsers, migration.ImportStart, migration.ImportChunk, migration.RequestHandoff,
     migration.ImportDrop, migration.ImportReleased, migration.ExportList, migration.FreezeShard,
-    migration.ExportRelease,
+    migration.ExportRelease, keys.SetTrail, keys.TrimTrail, maintenance.RestoreClear,
 )  # fmt: skip
 
 EFFECTS: Final[dict[type[Command], Effect]] = {
@@ -130,6 +130,7 @@ EFFECTS: Final[dict[type[Command], Effect]] = {
     keys.Clear: Effect.DELETES_RANGE,
     maintenance.RestoreFill: Effect.LOADS,
     maintenance.RestorePieces: Effect.LOADS,
+    maintenance.RestoreRows: Effect.LOADS,
 }
 assert EFFECTS.keys() == set(GROUP_COMMANDS.kinds.values()), EFFECTS.keys() ^ set(GROUP_COMMANDS.kinds.values())
 

@@ -1,4 +1,4 @@
-"""Answers the READ requests that depend only on the applied state: scans, outcomes, collections and journals.
+"""Answers the READ requests that depend only on the applied state: scans, outcomes, collections, journals and trails.
 
 The caller has passed the read barrier. A lookup returns the body of the reply, or raises a RaftKVError.
 """
@@ -14,9 +14,11 @@ import msgpack
 from raftkv.machines.collections.operations import decode_operations
 from raftkv.machines.records import Found
 from raftkv.machines.shardkv.changes.journal_reads import read_journal, read_rules
+from raftkv.machines.shardkv.changes.trail_reads import read_trails
 from raftkv.machines.shardkv.keys.keyspace import SKIPS_MAX, as_string
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.slots import shard_of
+from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Locked, WrongGroup, WrongType
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.replies.transactions import State
@@ -34,6 +36,8 @@ from raftkv.protocol.requests.reads import (
     ReadRequest,
     ReadRules,
     ReadShards,
+    ReadTrails,
+    ReadUsers,
     Scan,
     ScanShards,
 )
@@ -136,6 +140,16 @@ def _journal(machine: KvMachine, engine: RowSource, request: ReadJournal) -> Any
     return read_journal(engine, machine.placement.served(request.shard), request, machine.shards.time_ms)
 
 
+def _trails(machine: KvMachine, engine: RowSource, request: ReadTrails) -> Any:
+    return read_trails(machine.shards, machine.collections, engine, request)
+
+
+def _users(machine: KvMachine, engine: RowSource, request: ReadUsers) -> Any:
+    table = UserTable()  # the machine of a snapshot has none
+    table.load(engine)
+    return [table.changes_since(0).encode()]
+
+
 LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
     Scan: _scan,
     ScanShards: _pages,
@@ -147,6 +161,8 @@ LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
     ReadNodes: _nodes,
     ReadRules: _rules,
     ReadJournal: _journal,
+    ReadTrails: _trails,
+    ReadUsers: _users,
 }
 
 
@@ -167,7 +183,7 @@ def read_pinned(machine: KvMachine, rows: RowSource, request: ReadRequest) -> An
         return replies
     if type(request) is ReadShards:  # a renewal
         return []
-    if type(request) not in (Range, Query, ReadNodes, ReadRules, ReadJournal):
+    if type(request) not in (Range, Query, ReadNodes, ReadRules, ReadJournal, ReadTrails, ReadUsers):
         raise BadRequest("a snapshot does not support this read")
     return LOOKUPS[type(request)](machine, rows, request)
 

@@ -14,6 +14,7 @@ from raftkv.machines.commands.maintenance import FloorMs
 from raftkv.machines.commands.replicated import ModeNumber
 from raftkv.protocol.fields import Gid, Id, Number, Positive, ShardNumber
 from raftkv.protocol.limits import CREDENTIALS_MAX, GRANTS_MAX, SHARDS_MAX
+from raftkv.protocol.replies.trails import NONCE_BYTES, Coverage
 from raftkv.protocol.users import ADMIN, BACKUP, CERTIFICATE, Mode, name_problem, names_of
 
 MARK_BYTES_MAX: Final = 16_384
@@ -230,6 +231,27 @@ class RestoreEnd(AdminCommand, tag=78):
         return {"is_complete": self.is_complete}
 
 
+class RestoreStep(ControlCommand, tag=116):
+    """Begin the next step of the restore of a continuous backup. The earlier ones are complete, or will be repeated."""
+
+    permission = ADMIN
+    since = 6
+
+    restore: Positive
+    step: Positive
+    floor_ms: FloorMs
+    mark: Annotated[bytes, Meta(max_length=MARK_BYTES_MAX)]
+
+
+class RestoreEndAt(AdminCommand, tag=117):
+    """Complete a restore whose `step` all groups have, unless a later one has begun."""
+
+    since = 6
+
+    restore: Positive
+    step: Positive
+
+
 class RecordBackup(AdminCommand, tag=79):
     """Record the cluster time of a complete backup."""
 
@@ -238,6 +260,38 @@ class RecordBackup(AdminCommand, tag=79):
     since = 1
 
     cluster_time_ms: Positive
+
+
+# ---- the continuous backup (`controller/follower_book.py`)
+
+
+class ChainChange(AdminCommand):
+    """`nonce` is the random part of the next chain's ID."""
+
+    permission = BACKUP
+    since = 6
+
+    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
+
+
+class BeginChain(ChainChange, tag=118):
+    """Begin a chain, unless the current one has a live follower and isn't the one that this `replaces`."""
+
+    replaces: Id | None
+
+
+class EndChain(ChainChange, tag=119):
+    """End the continuous backup."""
+
+
+class RecordCut(ControlCommand, tag=120):
+    """Record what the follower of `chain` has stored. Without a `coverage`, only ask whether that chain is current."""
+
+    permission = BACKUP
+    since = 6
+
+    chain: Id
+    coverage: Coverage | None
 
 
 # ---- users; `protocol/users.py` has the permission bits

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from raftkv.machines.commands.base import Command, SessionCommand
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
-from raftkv.protocol.fields import Key, Need, Number, Positive, Record, Value, size_limit
+from raftkv.protocol.fields import Id, Key, Need, Number, Positive, Record, Value, size_limit
 from raftkv.protocol.limits import (
     KEY_BYTES_MAX,
     RETAINED_PREFIX_BYTES_MAX,
@@ -23,7 +23,7 @@ from raftkv.protocol.limits import (
     TXN_KEYS_MAX,
     VALUE_BYTES_MAX,
 )
-from raftkv.protocol.users import ADMIN, USER, WRITE
+from raftkv.protocol.users import ADMIN, BACKUP, USER, WRITE
 
 Prefix = Annotated[bytes, size_limit("the prefix", KEY_BYTES_MAX)]
 
@@ -242,3 +242,41 @@ class Retain(PrefixWrite, tag=17):
 
     def audit(self) -> dict[str, object]:
         return {**super().audit(), "keep_ms": self.keep_ms, "confirms": self.confirms}
+
+
+# ---- trails (`shardkv/changes/trails.py`)
+
+
+class TrailCommand(ShardWrite):
+    """A command of the follower of a continuous backup."""
+
+    since = 6
+    permission = BACKUP
+    is_audited = True
+
+    chain: Id
+
+    @property
+    def subject(self) -> bytes:
+        return b""
+
+    def needs(self) -> Iterable[Need]:
+        return ()
+
+    def audit(self) -> dict[str, object]:
+        return {"shard": self.shard, "chain": self.chain.hex()}
+
+
+class SetTrail(TrailCommand, tag=112):
+    """End the shard's trail, and unless `bytes_max` is 0, begin that of `chain`. It ends if it outgrows that size."""
+
+    bytes_max: Number
+
+    def audit(self) -> dict[str, object]:
+        return {**super().audit(), "bytes_max": self.bytes_max}
+
+
+class TrimTrail(TrailCommand, tag=113):
+    """Delete the items before `position`, which the follower has stored."""
+
+    position: Number

@@ -9,13 +9,14 @@ from msgspec import Meta
 
 from raftkv.machines.collections.operations import HASH, STREAM
 from raftkv.machines.commands.base import Command
-from raftkv.protocol.fields import Gid, Id, Key, Number, Positive, ShardNumber, Value
-from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.fields import Bound, Gid, Id, Key, Number, Positive, ShardNumber, Shards, Value
+from raftkv.protocol.limits import SHARDS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.replies.journals import UnixUs
 
 FLOOR_MS_MAX: Final = 1 << 48
 """The latest cluster time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
-_GENERATION_BYTES: Final = 8
+ROOT_BYTES_MIN: Final = 9
+"""A collection's value has a generation of 8 bytes, and a root page."""
 
 FloorMs = Annotated[int, Meta(ge=1, le=FLOOR_MS_MAX)]
 
@@ -123,7 +124,7 @@ class Piece(NamedTuple):
     """A collection's `records.Root`, and some of its pages with their numbers."""
 
     key: Key
-    value: Annotated[bytes, Meta(min_length=_GENERATION_BYTES + 1, max_length=VALUE_BYTES_MAX)]
+    value: Annotated[bytes, Meta(min_length=ROOT_BYTES_MIN, max_length=VALUE_BYTES_MAX)]
     left_ms: Number
     kind: Annotated[int, Meta(ge=HASH, le=STREAM)]
     pages: list[tuple[Positive, bytes]]
@@ -135,6 +136,42 @@ class RestorePieces(RestoreCommand, tag=63):
     since = 2
 
     pieces: list[Piece]
+
+
+class RestoreRows(RestoreCommand, tag=114):
+    """Store rows of a continuous backup, or delete those that are None.
+
+    The first command of a step after step 0 also raises the restore's `floor_ms`, and sets the clocks of all shards.
+
+    - `values` has (key, value, type, time of expiry by that clock or 0).
+    - `pages` has (key, generation, [(number, page) …]).
+    - `receipts` has (key, ID, the encoded list of the one operation that puts the element back).
+    """
+
+    since = 6
+
+    step: Number
+    floor_ms: FloorMs
+    clock_ms: FloorMs
+    values: list[tuple[Key, Value | None, Annotated[int, Meta(ge=0, le=STREAM)], Number]]
+    pages: list[tuple[Key, Positive, list[tuple[Positive, bytes | None]]]]
+    receipts: list[tuple[Key, Id, bytes | None]]
+
+
+class RestoreClear(RestoreCommand, tag=115):
+    """Delete the first of a shard's keys from `low` up to but excluding `high`, if they were in `source_shards`.
+
+    The cluster that was backed up had `source_count` shards.
+    """
+
+    since = 6
+
+    step: Positive
+    shard: ShardNumber
+    low: Bound
+    high: Bound | None
+    source_count: Annotated[int, Meta(ge=1, le=SHARDS_MAX)]
+    source_shards: Shards
 
 
 class RestoreOpen(Command, tag=56):

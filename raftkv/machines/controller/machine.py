@@ -15,12 +15,14 @@ import msgpack
 from raftkv.machines.codec import CONTROLLER_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.controller import (
+    BeginChain,
     BeginLastLeave,
     BootstrapGroup,
     CancelLastLeave,
     ControlCommand,
     CorrectJoin,
     DeclareLost,
+    EndChain,
     FinishLastLeave,
     ForceLeave,
     InitClosedCluster,
@@ -30,16 +32,20 @@ from raftkv.machines.commands.controller import (
     LeaveCommand,
     Move,
     RecordBackup,
+    RecordCut,
     RegisterCoordinators,
     RestoreBegin,
     RestoreEnd,
+    RestoreEndAt,
     RestoreMark,
+    RestoreStep,
     SetGroupAddresses,
     UpdateNodeTable,
     UpdatePermits,
 )
 from raftkv.machines.controller.balance import rebalance
 from raftkv.machines.controller.directory import LISTINGS_MAX, Directory, Mismatch
+from raftkv.machines.controller.follower_book import FollowerBook
 from raftkv.machines.controller.last_leave_book import LastLeaveBook
 from raftkv.machines.controller.losses import LossBook
 from raftkv.machines.controller.restore_book import RestoreBook
@@ -119,6 +125,7 @@ class ShardMapMachine(SessionedMachine):
         self.users = UserTable()
         self._user_changes = UserChanges(self.users)
         self._restores = RestoreBook()
+        self.follower = FollowerBook()
         self._others = dict(
             [
                 on(BeginLastLeave, self._begin_last_leave),
@@ -130,7 +137,12 @@ class ShardMapMachine(SessionedMachine):
                 on(RestoreBegin, self._begin_restore),
                 on(RestoreMark, self._restores.mark),
                 on(RestoreEnd, self._end_restore),
+                on(RestoreStep, self._restores.begin_step),
+                on(RestoreEndAt, self._end_restore_at),
                 on(RecordBackup, self._record_backup),
+                on(BeginChain, self._begin_chain),
+                on(EndChain, self._end_chain),
+                on(RecordCut, self._record_cut),
                 *self._user_changes.handlers,
             ]
         )
@@ -162,6 +174,7 @@ class ShardMapMachine(SessionedMachine):
         self._directory.load(engine)
         self._losses.load(engine)
         self._restores.load(engine)
+        self.follower.load(engine)
         self._sessions.clear(engine)
         self._set_cluster_time(0)
 
@@ -404,13 +417,28 @@ class ShardMapMachine(SessionedMachine):
         return self._restores.begin(view, command.backup_id, command.floor_ms, self._cluster_time_ms)
 
     def _end_restore(self, view: Overlay, command: RestoreEnd) -> Result:
+        return self._end(view, command.restore, command.is_complete, 0)
+
+    def _end_restore_at(self, view: Overlay, command: RestoreEndAt) -> Result:
+        return self._end(view, command.restore, True, command.step)
+
+    def _end(self, view: Overlay, restore: int, is_complete: bool, step: int) -> Result:
         timestamp_ms = self._cluster_time_ms - self._restores.ahead_ms
-        result = self._restores.end(view, command.restore, command.is_complete, self._cluster_time_ms)
+        result = self._restores.end(view, restore, is_complete, step, self._cluster_time_ms)
         self._store_cluster_time(view, self.cluster_time_at(timestamp_ms))
         return result
 
     def _record_backup(self, view: Overlay, command: RecordBackup) -> Result:
         return self._restores.backed_up(view, min(command.cluster_time_ms, self._cluster_time_ms))
+
+    def _begin_chain(self, view: Overlay, command: BeginChain) -> Result:
+        return self.follower.begin(view, command, self._cluster_time_ms)
+
+    def _end_chain(self, view: Overlay, command: EndChain) -> Result:
+        return self.follower.end(view, command, self._cluster_time_ms)
+
+    def _record_cut(self, view: Overlay, command: RecordCut) -> Result:
+        return self.follower.record(view, command, self._cluster_time_ms)
 
     def _register(self, view: Overlay, command: RegisterCoordinators) -> Result:
         """Once the group has sent `SetGroupAddresses`, this command can only come from an earlier leader."""

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import msgpack
 
-from raftkv.machines.commands.controller import RestoreMark
+from raftkv.machines.commands.controller import RestoreMark, RestoreStep
 from raftkv.machines.commands.maintenance import FLOOR_MS_MAX
 from raftkv.machines.results import OK, Result, bad_request
 from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
-from raftkv.protocol.replies.restores import NO_RESTORE, RESTORE_IS_OVER, Restore
+from raftkv.protocol.replies.restores import LATER_STEP, NO_RESTORE, RESTORE_IS_OVER, Restore
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -21,7 +21,7 @@ class RestoreBook:
     """Tracks the latest restore and the last backup.
 
     `ahead_ms` is how far cluster time is ahead of the controllers' group time. `backed_up_ms` is the cluster time of
-    the last complete backup, 0 if there is none.
+    the last complete backup, 0 if there is none. `step` is the latest step of the restore in progress.
     """
 
     def __init__(self) -> None:
@@ -32,8 +32,10 @@ class RestoreBook:
         self.latest = NO_RESTORE
         self.ahead_ms = 0
         self.backed_up_ms = 0
+        self.step = 0
         if row is not None:
-            latest, self.ahead_ms, self.backed_up_ms = msgpack.unpackb(row)
+            latest, self.ahead_ms, self.backed_up_ms, *step = msgpack.unpackb(row)
+            self.step = step[0] if step else 0
             self.latest = Restore(*latest)
 
     def begin(self, view: Overlay, backup_id: bytes, floor_ms: int, cluster_time_ms: int) -> Result:
@@ -51,12 +53,27 @@ class RestoreBook:
     def mark(self, view: Overlay, command: RestoreMark) -> Result:
         if not self._is_in_progress(command.restore):
             return bad_request(RESTORE_IS_OVER)
+        if self.step:
+            return bad_request(LATER_STEP)
         self._save(view, self.latest._replace(mark=command.mark))
         return [OK, command.restore]
 
-    def end(self, view: Overlay, number: int, is_complete: bool, cluster_time_ms: int) -> Result:
+    def begin_step(self, view: Overlay, command: RestoreStep) -> Result:
+        """Each number is given to one client, so no two clients send different rows in the same step."""
+        if not self._is_in_progress(command.restore):
+            return bad_request(RESTORE_IS_OVER)
+        if command.step != self.step + 1:
+            return bad_request(LATER_STEP)
+        self.step = command.step
+        self._save(view, self.latest._replace(mark=command.mark, floor_ms=max(self.latest.floor_ms, command.floor_ms)))
+        return [OK, command.restore]
+
+    def end(self, view: Overlay, number: int, is_complete: bool, step: int, cluster_time_ms: int) -> Result:
         """Complete or cancel a restore if it is in progress. Return [0, the number of the last complete restore]."""
         if self._is_in_progress(number):
+            if is_complete and step != self.step:
+                return bad_request(LATER_STEP)
+            self.step = 0
             latest = self.latest._replace(backup_id=b"", mark=b"")
             if is_complete:
                 latest = latest._replace(completed=number)
@@ -75,4 +92,5 @@ class RestoreBook:
 
     def _save(self, view: Overlay, latest: Restore) -> None:
         self.latest = latest
-        view.put(RESTORE_KEY, msgpack.packb([latest, self.ahead_ms, self.backed_up_ms]))
+        fields = [latest, self.ahead_ms, self.backed_up_ms]
+        view.put(RESTORE_KEY, msgpack.packb([*fields, self.step] if self.step else fields))

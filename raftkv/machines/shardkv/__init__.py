@@ -5,7 +5,7 @@ Start with `machine`, which connects the other modules and dispatches each comma
     keys/          reads and writes outside transactions, expiry, and the rows of values and collections
     transactions/  votes, commits, locks and outcomes
     migration/     the source and the destination of a shard migration
-    changes/       the records of past changes, for watches and undo
+    changes/       the records of past changes, for watches, undo and continuous backups
 
     shards         the group's shards and the ownership history
     past_owners    indexes the owners in earlier configurations, in memory

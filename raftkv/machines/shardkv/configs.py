@@ -15,7 +15,7 @@ from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState
-from raftkv.protocol.cluster_versions import FENCES_VERSION
+from raftkv.protocol.cluster_versions import FENCES_VERSION, TRAILS_VERSION
 from raftkv.protocol.replies.losses import NO_LOSS, Loss
 from raftkv.protocol.replies.restores import CLOSED
 
@@ -79,7 +79,10 @@ class Configs:
             self._discard(view, lost)
             kept = [number for number, gid in loss.kept if gid == shards.gid]
             self._exports.on_destinations_lost(view, loss.gids, kept, revision_after(loss.cluster_time_ms))
-            self._participants.seal_votes(view, [shards.serving[number] for number in kept if number in shards.serving])
+            thawed = [shards.serving[number] for number in kept if number in shards.serving]
+            self._participants.seal_votes(view, thawed)
+            for shard in thawed if shards.cluster_version >= TRAILS_VERSION else []:
+                shards.trails.thawed(view, shard, loss.cluster_time_ms)
             self._imports.on_sources_lost(view, loss.gids)
         for number in shards.apply_config(view, config, encoded_map, loss):
             floor_ms = shards.floor_ms

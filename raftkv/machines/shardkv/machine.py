@@ -18,10 +18,12 @@ from raftkv.machines.commands.maintenance import (
     ApplyConfigWithLoss,
     Purge,
     Reap,
+    RestoreClear,
     RestoreClose,
     RestoreFill,
     RestoreOpen,
     RestorePieces,
+    RestoreRows,
     ServeAgain,
     StopServing,
     Trim,
@@ -113,7 +115,7 @@ class KvMachine(SessionedMachine):
         self.range_reads = RangeReads(shards, self.placement, self.keyspace)
         self.writes = Writes(shards, self.keyspace, self.exports, self.collection_writes)
         self.watch_reads = WatchReads(shards, self.keyspace)
-        self.planner = ReadPlanner(shards, self.keyspace, self._sessions)
+        self.planner = ReadPlanner(shards, self.keyspace, self._sessions, self.restores.rows)
         configs = Configs(shards, self.imports, self.exports, self.last_leave, self.restores, self.participants)
         self._serving = shards.serving
         self._execute_write = self.writes.execute  # bound once, not for each write
@@ -134,6 +136,8 @@ class KvMachine(SessionedMachine):
                 on(RestoreClose, self._close_for_restore),
                 on(RestoreFill, self.restores.fill),
                 on(RestorePieces, self.restores.fill_pieces),
+                on(RestoreRows, self.restores.store_rows),
+                on(RestoreClear, self.restores.clear),
                 on(RestoreOpen, self.restores.open),
                 on(ImportStart, self.imports.start),
                 on(ImportChunk, self.imports.chunk),
@@ -200,6 +204,7 @@ class KvMachine(SessionedMachine):
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         results = super().apply(view, entry, commands)
+        self.shards.trails.record(view)
         self.exports.note_changes(view, entry.index)
         self.shards.history.pack_run()
         return results
@@ -229,7 +234,7 @@ class KvMachine(SessionedMachine):
         return False
 
     def is_loading(self) -> bool:
-        return self.restores.closed_for != 0
+        return self.restores.closed_for != 0 and not self.restores.step  # steps read the rows that they replace
 
     # ---- the steps of `SessionedMachine.apply`
 
@@ -325,6 +330,7 @@ class KvMachine(SessionedMachine):
         if result[RETURNED]:
             self._store_cluster_time(view, command.cluster_time_ms)
             self.participants.arrived(view, self.shards.here[command.shard])
+            self.shards.trails.arrived(view, self.shards.here[command.shard])
         return result
 
     def _export_list(self, view: Overlay, command: ExportList) -> Result:

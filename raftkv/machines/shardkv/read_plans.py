@@ -38,7 +38,7 @@ from raftkv.machines.commands.keys import (
     ShardWrite,
     WriteRun,
 )
-from raftkv.machines.commands.maintenance import Purge, Reap, Trim
+from raftkv.machines.commands.maintenance import Purge, Reap, RestoreClear, RestoreRows, Trim
 from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.commands.transactions import TxnCommit, TxnLock, TxnPrepare, TxnSweep, TxnVote, WithParts
 from raftkv.machines.records import Found, has_operations
@@ -55,6 +55,8 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.shardkv.changes.journal_reads import EXAMINED_MAX, unread_rows
 from raftkv.machines.shardkv.changes.journals import TRIMMED_BYTES_MAX, TRIMMED_ROWS_MAX, rule_of
+from raftkv.machines.shardkv.changes.trail_reads import REPLY_BYTES_MAX, named_rows
+from raftkv.machines.shardkv.changes.trails import rows_after
 from raftkv.machines.shardkv.changes.watch_reads import LISTED_MAX
 from raftkv.machines.shardkv.keys.clearing import FEW_BYTES_MAX, FEW_KEYS_MAX
 from raftkv.machines.shardkv.keys.collection_rows import (
@@ -66,6 +68,7 @@ from raftkv.machines.shardkv.keys.collection_rows import (
 )
 from raftkv.machines.shardkv.keys.delete_marks import marks_key
 from raftkv.machines.shardkv.keys.keyspace import Keyspace, locate, row_range
+from raftkv.machines.shardkv.keys.replayed_rows import CLEARED_BYTES_MAX, CLEARED_ROWS_MAX, ReplayedRows
 from raftkv.machines.shardkv.shards import Shard, Shards
 from raftkv.machines.shardkv.transactions.locks import outcome_key
 from raftkv.machines.shardkv.transactions.participants import OUTCOME_LIFETIME_MS
@@ -88,6 +91,7 @@ from raftkv.protocol.requests.reads import (
     ReadNodes,
     ReadOutcome,
     ReadRequest,
+    ReadTrails,
     ScanShards,
 )
 from raftkv.storage.engine import ScanHint
@@ -134,7 +138,10 @@ def has_pages(found: Found) -> bool:
 class ReadPlanner:
     """Makes the plans of one group. A plan leaves out the shards that aren't served here."""
 
-    def __init__(self, shards: Shards, keyspace: Keyspace, session_table: sessions.SessionTable) -> None:
+    def __init__(
+        self, shards: Shards, keyspace: Keyspace, session_table: sessions.SessionTable, replayed: ReplayedRows
+    ) -> None:
+        self._replayed = replayed
         self._shards = shards
         self._serving = shards.serving
         self._keyspace = keyspace
@@ -182,7 +189,18 @@ class ReadPlanner:
             plan.rows.append(outcome_key(shard, request.txid))
         elif type(request) is ReadJournal and (rule := rule_of(shard, request.rule)) is not None:
             plan.scans.append(ScanHint([unread_rows(rule, request)], EXAMINED_MAX, request.max_bytes, True))
+        elif type(request) is ReadTrails:
+            self._add_trails(plan, request)
         return plan
+
+    def _add_trails(self, plan: ReadPlan, request: ReadTrails) -> None:
+        bytes_left, plan.bytes_left = request.trail_bytes_max, REPLY_BYTES_MAX
+        for number, position in request.positions:
+            shard = self._serving.get(number)
+            if shard is not None and position < shard.trail.end and bytes_left > 0:
+                plan.scans.append(ScanHint([rows_after(shard, position)], bytes_left, 4 * bytes_left))
+                plan.steps.append(partial(_add_named, plan, shard, position, bytes_left))
+                bytes_left -= shard.trail.end - position
 
     def for_listing(self, poll: PollQuery) -> ReadPlan:
         """Plan the next page of a watch's initial listing."""
@@ -268,7 +286,18 @@ class ReadPlanner:
             elif isinstance(command, (AdvanceClusterTime, TxnSweep)):
                 plan.has_cursor = True
                 plan.steps.append(partial(self._add_sweeps, plan, isinstance(command, AdvanceClusterTime)))
+            elif isinstance(command, RestoreRows):
+                self._add_replaced(plan, command)
+            elif isinstance(command, RestoreClear) and (shard := self._shards.here.get(command.shard)) is not None:
+                cleared = row_range(shard, b"", command.low, command.high)
+                plan.scans.append(ScanHint([cleared], CLEARED_ROWS_MAX + 1, CLEARED_BYTES_MAX))
         return plan
+
+    def _add_replaced(self, plan: ReadPlan, command: RestoreRows) -> None:
+        for key, _, _, _ in command.values if command.step else []:
+            shard = self._shards.here.get(shard_of(key, self._shards.count or 1))
+            if shard is not None and shard.number not in self._replayed.plain:
+                plan.rows.append(locate(shard, key))
 
     def _add_write(self, plan: ReadPlan, shard: Shard, write: ShardWrite, budget: Budget) -> None:
         session_key = shard.session_prefix + write.client_id
@@ -381,6 +410,10 @@ def _add_retained(plan: ReadPlan, shard: Shard, key: bytes) -> bool:
         plan.rows.append(locate(shard, key))
         plan.need = VALUE
     return is_retained
+
+
+def _add_named(plan: ReadPlan, shard: Shard, position: int, trail_bytes_max: int, rows: RowSource) -> None:
+    plan.rows.extend(named_rows(rows, shard, position, trail_bytes_max))
 
 
 def _add_trim(plan: ReadPlan, shard: Shard, prefix: bytes) -> None:

@@ -49,6 +49,7 @@ from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.machines.shardkv.changes.history import History
 from raftkv.machines.shardkv.changes.journal_rows import Rule
 from raftkv.machines.shardkv.changes.journals import Journals
+from raftkv.machines.shardkv.changes.trails import Trail, Trails
 from raftkv.machines.shardkv.keys.key_samples import KeySamples
 from raftkv.machines.shardkv.past_owners import PastOwners
 from raftkv.machines.shardkv.transactions.locks import ShardLocks
@@ -71,7 +72,8 @@ class Shard:
     Only reads depend on it, so it isn't stored. None, as after a restart or a migration, means `last_delete_revision`
     for all buckets. `has_marks` says that the floor row of the delete marks is known to exist.
 
-    `rules` has the retention rules of a served shard, and `retained` their prefixes.
+    `rules` has the retention rules of a served shard, and `retained` their prefixes. `trail` records the changed rows
+    for a continuous backup.
 
     `reads` counts the keys and ranges that this replica has read for clients, and `writes` the keys in the commands
     that it has applied. Both restart at 0 with the object. They differ between replicas, so no command may depend on
@@ -96,6 +98,7 @@ class Shard:
         "rules",
         "session_prefix",
         "state",
+        "trail",
         "value_prefix",
         "writes",
     )
@@ -120,6 +123,7 @@ class Shard:
         self.has_marks = False
         self.rules: list[Rule] = []
         self.retained: tuple[bytes, ...] = ()
+        self.trail = Trail()
         self.reads = self.writes = 0
 
     def meta_row(self) -> bytes:
@@ -146,7 +150,7 @@ class Shards:
     - `addresses` has the logged addresses of the controllers and other groups. `groups` has the latest known addresses
       of each group in the latest configuration.
     - `history` has the recent changes of keys, and markers for migrations. `samples` counts requests by key.
-    - `journals` records the changes of retained keys.
+    - `journals` records the changes of retained keys, and `trails` the names of all changed rows.
     - `floor_ms` is the cluster time at which all shards were last discarded. It is the minimum timestamp of every shard
       that is first assigned afterwards.
     - `time_ms` is group time: the timestamp of the last applied entry. Each shard has a *clock*, which migrates with
@@ -169,6 +173,7 @@ class Shards:
         self.history = History()
         self.samples = KeySamples()
         self.journals = Journals(self)
+        self.trails = Trails()
         self.changes = 0
         self.cluster_version = 0
         self.cluster_time_ms = 0
@@ -194,6 +199,7 @@ class Shards:
         self.addresses.load(engine)
         self.history.clear()
         self.journals.load(engine)
+        self.trails.clear()
         self.changes += 1
         row = None if engine is None else engine.get(CONFIG_NUM_KEY)
         if engine is None or row is None:
@@ -228,6 +234,7 @@ class Shards:
                 number, unpack_meta(shard.meta_row()), self.cluster_version
             )
             copy.rules = [rule.copy(shard.prefix) for rule in shard.rules]
+            copy.trail = shard.trail.copy()
 
     def set_cluster_version(self, cluster_version: int) -> None:
         self.cluster_version = cluster_version
@@ -380,6 +387,7 @@ class Shards:
         assert next_state(shard.state, event) is ShardState.ABSENT
         self.serving.pop(shard.number, None)
         self.journals.retaining.discard(shard.number)
+        self.trails.forget(shard)
         self.due.pop(shard.number, None)
         view.delete(shard.meta_key)
         view.delete_range(shard.prefix, prefix_end(shard.prefix))
@@ -411,6 +419,8 @@ class Shards:
 
     def _register(self, view: Overlay | StorageEngine, shard: Shard) -> None:
         self.here[shard.number] = shard
+        if shard.state != ShardState.IMPORTING:  # the entry that freezes a shard may have changed it before
+            self.trails.load_shard(view, shard)
         if shard.state == ShardState.SERVING:
             self.serving[shard.number] = shard
             self.journals.load_shard(view, shard)

@@ -11,5 +11,6 @@ journals      retention rules, and the records of journals
 locks         the holder of a named lock
 nodes         nodes' reports and orders, and what operators see of them
 restores      the progress of a restore
+trails        the changes that a continuous backup reads, and what it can restore
 losses        groups and shards that were declared lost
 """

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 CLOSED: Final = "the cluster is closed while a backup is restored"
 RESTORE_IS_OVER = "the restore has been completed or cancelled by another client"
+LATER_STEP: Final = "another client is running this restore, and is at a later step; let that one finish"
 
 
 class Restore(NamedTuple):

@@ -59,7 +59,8 @@ class BackupPrepare(BackupRequest, tag=3):
 class BackupDescribe(BackupRequest, tag=4):
     """Reply: [] until the copy is made, then [held shards, store ID, size of the stream, [[file, size, crc32] …]].
 
-    The gids of the coordinator groups whose logs decide a prepared transaction follow.
+    The gids of the coordinator groups whose logs decide a prepared transaction follow, and then
+    [[shard, chain, position] …] of the trails.
     """
 
 

@@ -16,7 +16,7 @@ from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import ADVISORY_KEYS_MAX, PAGES_SHARDS_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX, TXN_KEYS_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.base import Request, require_distinct
-from raftkv.protocol.users import READ, USER
+from raftkv.protocol.users import BACKUP, READ, USER
 
 NO_FLAGS: Final = 0
 FOLLOWER_OK: Final = 1
@@ -45,6 +45,7 @@ REVERSE: Final = 2
 """The range flags of a RANGE that counts keys instead of returning them, and of one that descends."""
 
 ShardsOfGroup = Annotated[list[ShardNumber], Meta(min_length=1, max_length=PAGES_SHARDS_MAX)]
+TRAIL_PAGE_BYTES_MAX: Final = 32 * 1024
 DELIMITERS_MAX: Final = 4
 DELIMITER_BYTES_MAX: Final = 64
 Delimiter = Annotated[bytes, Meta(min_length=1, max_length=DELIMITER_BYTES_MAX)]
@@ -253,6 +254,29 @@ class ReadJournal(PrefixRead, tag=16):
         if not self.prefix.startswith(self.rule):
             raise Malformed("the rule of a journal must cover the prefix")
         _cap_page(self)
+
+
+# ---- the continuous backup
+
+
+class ReadTrails(ReadRequest, tag=17):
+    """Reply: `TrailPages`, with the rows that the trails of `chain` name after each (shard, position).
+
+    The first shards get the budget of `trail_bytes_max`, which counts the trails' items. Followers read a snapshot.
+    """
+
+    permission = BACKUP
+
+    chain: Id
+    positions: Annotated[list[tuple[ShardNumber, Number]], Meta(min_length=1, max_length=PAGES_SHARDS_MAX)]
+    trail_bytes_max: Annotated[int, Meta(ge=1, le=TRAIL_PAGE_BYTES_MAX)]
+
+
+class ReadUsers(ReadRequest, tag=18):
+    """Reply: [the group's user table, with the hashes of secrets, as an encoded `UpdateUsers`]."""
+
+    permission = BACKUP
+    is_audited = True
 
 
 # ---- transactions and shards

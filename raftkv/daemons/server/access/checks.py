@@ -20,11 +20,12 @@ from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError
 from raftkv.protocol.fields import Operation
 from raftkv.protocol.parts import emptied_prefixes
 from raftkv.protocol.requests.cluster import Forwards, GetStatus
-from raftkv.protocol.requests.coordinators import CoordinateCommit
+from raftkv.protocol.requests.coordinators import CoordinateCommit, CoordinateSnapshot
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.nodes import InitRequest
-from raftkv.protocol.requests.reads import Get, Queue
-from raftkv.protocol.users import ADMIN, ANYONE, MONITOR, READ, WRITE, Mode, Permissions
+from raftkv.protocol.requests.pins import SnapshotOpen
+from raftkv.protocol.requests.reads import Get, PinnedRead, Queue
+from raftkv.protocol.users import ADMIN, ANYONE, BACKUP, MONITOR, READ, WRITE, Mode, Permissions
 
 if TYPE_CHECKING:
     from raftkv.daemons.server.access.logins import Login, Logins
@@ -63,7 +64,7 @@ def check_fields(logins: Logins, login: Login, kind: type[Operation], operation:
     revoked = _revoked_lock(logins, permissions, cast(TxnStep, operation)) if renews else None
     if revoked is not None:
         logins.refuse(login, kind.display_name(), WRITE, revoked)
-    elif not permissions.read and operation.needs_grant and not _releases(logins, operation):
+    elif not permissions.read and operation.needs_grant and not _needs_no_grant(logins, permissions, operation):
         logins.refuse(login, kind.display_name(), READ, None)
 
 
@@ -100,6 +101,14 @@ def _is_allowed_key_request(permissions: Permissions, operation: Operation) -> b
     if type(operation) is Get:
         return operation.key.startswith(permissions.read)
     return type(operation) in _KEY_WRITES and cast(KeyWrite, operation).key.startswith(permissions.write)
+
+
+def _needs_no_grant(logins: Logins, permissions: Permissions, operation: Operation) -> bool:
+    """The follower of a continuous backup takes snapshots, but reads no key by name."""
+    is_for_follower = isinstance(operation, (CoordinateSnapshot, SnapshotOpen, PinnedRead)) and permissions.allows(
+        BACKUP
+    )
+    return is_for_follower or _releases(logins, operation)
 
 
 def _is_exempt(logins: Logins, login: Login, kind: type[Operation]) -> bool:

@@ -15,6 +15,7 @@ page_cache         the latest short pages of those scans
 collection_rows    stores collections in rows
 collection_writes  executes writes to collections
 receipts           the elements that blocking pops have taken, and large replies
+replayed_rows      stores the rows of a continuous backup in closed shards
 
 key_samples        counts requests by key, while an operator samples them
 """

@@ -10,7 +10,7 @@ large range removal, which abandons the generation (`collections/trimming.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
@@ -193,6 +193,11 @@ class CollectionRows:
         view.delete(shard.prefix + KIND_OWNER + owner)
         return [OK, False]
 
+    def key_of(self, rows: RowSource, shard: Shard, owner: bytes) -> bytes | None:
+        """Return the key of the collection whose pages have this owner ID; None if they are orphans, or gone."""
+        row = rows.get(shard.prefix + KIND_OWNER + owner)
+        return None if row is None or self._is_orphan(rows, shard, owner, row) else key_of_owner(row)
+
     def _is_orphan(self, rows: Overlay | RowSource, shard: Shard, owner: bytes, row: bytes) -> bool:
         key = key_of_owner(row)
         found = self._keyspace.unpurged(rows, shard, key)
@@ -220,13 +225,18 @@ def stored_pages(rows: Overlay | RowSource, shard: Shard, root: Root, start: int
         yield int.from_bytes(row_key[len(prefix) :]), page
 
 
-def fill_pages(view: Overlay, shard: Shard, key: bytes, value: bytes, pages: list[tuple[int, bytes]]) -> None:
-    """Store each [number, page] of the restored collection `value`. Its generation is below all new revisions."""
-    if generation_of(value):
-        owner = owner_id(key, generation_of(value))
+def fill_pages(
+    view: Overlay, shard: Shard, key: bytes, generation: int, pages: Sequence[tuple[int, bytes | None]]
+) -> None:
+    """Store or delete each [number, page] of a restored collection. Its generation is below all new revisions."""
+    if generation:
+        owner = owner_id(key, generation)
         view.put(shard.prefix + KIND_OWNER + owner, bytes(_CURSOR) + key)
         for number, page in pages:
-            view.put(shard.prefix + KIND_PAGE + owner + pack_u64(number), page)
+            if page is None:
+                view.delete(shard.prefix + KIND_PAGE + owner + pack_u64(number))
+            else:
+                view.put(shard.prefix + KIND_PAGE + owner + pack_u64(number), page)
 
 
 def drop_pages(view: Overlay, shard: Shard) -> None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
+from raftkv.machines.collections.editor import generation_of
 from raftkv.machines.collections.events import event_of
 from raftkv.machines.collections.operations import EXPIRE as EXPIRE_COLLECTION
 from raftkv.machines.collections.operations import TYPE_NAMES
@@ -563,6 +564,28 @@ class Keyspace:
             else:
                 view.put(shard.value_prefix + key, header + value)
 
+    def refill(
+        self, view: Overlay, shard: Shard, key: bytes, value: bytes | None, kind: int, expires_ms: int, version: int
+    ) -> None:
+        """Store or delete one value row of a closed shard. See `unschedule` for the row that this replaces."""
+        if value is None:
+            view.delete(shard.value_prefix + key)
+        elif expires_ms or kind:
+            view.put(shard.value_prefix + key, pack_value(version, value, expires_ms, kind))
+            if expires_ms:
+                view.put(expiry_key(shard.expiry_prefix, expires_ms, key), b"")
+        else:
+            view.put(shard.value_prefix + key, _pack_header(0, version) + value)
+
+    def unschedule(self, view: Overlay, shard: Shard, key: bytes) -> int:
+        """Delete the expiry check that `refill` has stored for a key. Return the generation of its pages, or 0."""
+        row = view.head(shard.value_prefix + key)
+        if row is None or not row[VALUE_FLAGS_OFFSET]:
+            return 0
+        if expires_ms := expiry_of(row):
+            view.delete(expiry_key(shard.expiry_prefix, expires_ms, key))
+        return generation_in(view.get(shard.value_prefix + key)) if kind_of(row) else 0
+
     def complete_restore(self, view: Overlay, shard: Shard, version: int) -> None:
         """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""
         shard.revision = max(shard.revision, version) + 1
@@ -596,6 +619,21 @@ def row_range(shard: Shard, prefix: bytes, low: bytes, high: bytes | None) -> tu
 
 def key_of(shard: Shard, row_key: bytes) -> bytes:
     return row_key[len(shard.value_prefix) :]
+
+
+def generation_in(row: bytes | None) -> int:
+    """Return the generation of the pages that belong to a value row; 0 if it has none."""
+    return generation_of(unpack_value(row)[0]) if row is not None and kind_of(row) else 0
+
+
+def portable(key: bytes, row: bytes | None, offset_ms: int) -> tuple[bytes, bytes | None, int, int]:
+    """Return a value row as a `RestoreRows` has it. The restore's clock is `offset_ms` ahead of the row's shard's."""
+    if row is None:
+        return key, None, 0, 0
+    if not row[VALUE_FLAGS_OFFSET]:
+        return key, row[VALUE_HEADER_BYTES:], 0, 0
+    expires_ms = expiry_of(row)
+    return key, unpack_value(row)[0], kind_of(row), expires_ms and max(1, min(expires_ms + offset_ms, NUMBER_MAX))
 
 
 def has_keys(view: Overlay, shard: Shard) -> bool:

@@ -34,7 +34,9 @@ from raftkv.machines.commands.keys import (
     Retain,
     RunStep,
     Set,
+    SetTrail,
     ShardWrite,
+    TrimTrail,
 )
 from raftkv.machines.counters import incremented
 from raftkv.machines.records import Found
@@ -89,6 +91,8 @@ class Writes:
                 _on(Clear, self._clear),
                 _on(DeleteSlice, self._delete_slice),
                 _on(Retain, self._retain),
+                _on(SetTrail, shards.trails.set),
+                _on(TrimTrail, shards.trails.trim),
                 _on(Operate, collections.operate),
             ]
         )

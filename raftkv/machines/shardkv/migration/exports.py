@@ -45,6 +45,7 @@ from raftkv.machines.rows import (
     KIND_CHANGE_LIST,
     META_END,
     META_PREFIX,
+    SHARD_PREFIX_BYTES,
     ChangeList,
     Claim,
     export_key,
@@ -85,7 +86,6 @@ change the destination already has, take time but are not returned."""
 RECENT_BYTES_MAX: Final = 32 << 20
 """The memory that the `RecentChanges` of all change lists share."""
 
-_PREFIX_BYTES: Final = 15
 _ID_BYTES: Final = 8
 
 Page = tuple[list[Row], bytes | None]
@@ -123,8 +123,8 @@ class Exports:
             return
         changed: dict[bytes, list[bytes]] = {prefix: [] for prefix in self._by_prefix}
         for key in view.changes:
-            keys = changed.get(key[:_PREFIX_BYTES])
-            if keys is not None and key[_PREFIX_BYTES : _PREFIX_BYTES + 1] != KIND_CHANGE_LIST:
+            keys = changed.get(key[:SHARD_PREFIX_BYTES])
+            if keys is not None and key[SHARD_PREFIX_BYTES : SHARD_PREFIX_BYTES + 1] != KIND_CHANGE_LIST:
                 keys.append(key)
         for prefix, keys in changed.items():
             self._note(view, self._by_prefix[prefix], keys, index)
@@ -139,7 +139,7 @@ class Exports:
         rows, size_bytes = change_list.rows, change_list.size_bytes
         list_prefix, changed_at = shard.prefix + KIND_CHANGE_LIST + pack_u64(change_list.list_id), pack_u64(index)
         for key in keys:
-            suffix = key[_PREFIX_BYTES:]
+            suffix = key[SHARD_PREFIX_BYTES:]
             if view.get(list_prefix + suffix) is None:
                 rows, size_bytes = rows + 1, size_bytes + len(suffix)
             view.put(list_prefix + suffix, changed_at)
@@ -298,10 +298,10 @@ class Exports:
                 if len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
                     last_suffix, _ = rows[-1]
                     return rows, last_suffix
-                rows.append((key[_PREFIX_BYTES:], row))
-                size_bytes += len(key) - _PREFIX_BYTES + len(row)
+                rows.append((key[SHARD_PREFIX_BYTES:], row))
+                size_bytes += len(key) - SHARD_PREFIX_BYTES + len(row)
             if stop is not None:
-                return rows, stop[_PREFIX_BYTES:]
+                return rows, stop[SHARD_PREFIX_BYTES:]
         return rows, None
 
     def changes(self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes) -> Page:
@@ -351,7 +351,7 @@ class Exports:
         list_prefix = shard.prefix + KIND_CHANGE_LIST + pack_u64(self.change_lists[shard.number].list_id)
         start = list_prefix + cursor + b"\x00" if cursor else list_prefix
         for key, changed_at in engine.scan(start, prefix_end(list_prefix)):
-            yield key[_PREFIX_BYTES + 1 + _ID_BYTES :], unpack_u64(changed_at) > since
+            yield key[SHARD_PREFIX_BYTES + 1 + _ID_BYTES :], unpack_u64(changed_at) > since
 
     def changed_rows(
         self, engine: StorageEngine, number: int, claim: Claim, since: int, cursor: bytes
