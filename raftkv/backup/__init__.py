@@ -9,6 +9,7 @@ Talking to the cluster:
     clocks      dates a backup by the daemons' wall clocks, and subtracts its age from TTLs
     exposure    finds out whether the target of a restore is open to the network
     restoring   a full restore into an empty cluster
+    filling     closes a cluster for a full restore, and sends it batches as fast as it stores them
     selected    a partial restore into a live cluster
     rebuilding  restores collections into a live cluster
     retention   sets retention rules again in restored or recreated shards
@@ -36,6 +37,8 @@ Files:
     at_rest     reads one shard, with its committed transactions applied and its receipts requeued
     scratch     temporary directories that do not outlive the process
     errors      the exceptions
+
+`continuous/` has the continuous backup, which adds increments between the full backups.
 
 `raftkv/raft/write_barrier.py` defines the write barrier, and `raftkv/machines/shardkv/restores.py` the steps
 of a restore.

@@ -26,16 +26,26 @@ from raftkv.storage.engine import Overlay, StorageEngine
 CHUNK_ELEMENTS = 512
 
 
+def clock_at_rest(machine: KvMachine, shard: Shard) -> int:
+    """Return a shard's clock in a backup. While nothing expires, a group doesn't store its time."""
+    return max(0, shard.clock_ms if shard.state == ShardState.EXPORTING else machine.shards.clock_ms(shard))
+
+
 class ShardAtRest:
     """Shard `number` of `machine`, which may be frozen. `commits` has the writes of its committed transactions."""
 
-    def __init__(self, machine: KvMachine, engine: StorageEngine, number: int, commits: list[list[Write]]) -> None:
+    def __init__(
+        self,
+        machine: KvMachine,
+        engine: StorageEngine,
+        number: int,
+        commits: list[list[Write]],
+        clock_ms: int | None = None,
+    ) -> None:
         self._machine = machine
         self._engine = engine
         self._shard = shard = machine.shards.here[number]
-        # A group doesn't store its time while nothing expires, which can make a shard's clock negative here.
-        clock_ms = shard.clock_ms if shard.state == ShardState.EXPORTING else machine.shards.clock_ms(shard)
-        self._clock_ms = max(0, clock_ms)
+        self._clock_ms = clock_at_rest(machine, shard) if clock_ms is None else clock_ms
         self._view = Overlay(engine)
         self._changed = {key for writes in commits for key, _ in writes}
         self.requeued: list[Requeued] = []

@@ -61,6 +61,11 @@ class Catalog:
         """The highest backup number in use, including those of unreadable manifests."""
         return max([0, *map(_number_in, self.problems), *(manifest.number for manifest in self.manifests.values())])
 
+    @property
+    def numbered(self) -> dict[str, Manifest]:
+        """The manifests that retention manages: those that weren't renamed, salvaged or extracted from a stream."""
+        return {name: each for name, each in self.manifests.items() if each.number and each.file_name == name}
+
     def latest(self, at_ms: int | None = None) -> Manifest:
         """Return the latest backup, or the latest that was made by `at_ms`. Raise BackupError if that isn't certain."""
         for problem in self.problems.values():
@@ -91,8 +96,7 @@ class Catalog:
 
     def expired(self, keep: int) -> list[str]:
         """Return the manifests before the last `keep`, except those that were renamed or are pinned."""
-        numbered = [name for name, each in self.manifests.items() if each.number and each.file_name == name]
-        return [name for name in numbered[:-keep] if name not in self._pinned]
+        return [name for name in list(self.numbered)[:-keep] if name not in self._pinned]
 
     def garbage(self, keep: int | None, paths: Iterable[str]) -> tuple[list[str], list[str]]:
         """Return the expired manifests, and the data files among `paths` that no other manifest needs.

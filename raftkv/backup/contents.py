@@ -56,19 +56,28 @@ class Contents:
 
     @property
     def users(self) -> Mapping[str, User]:
-        return self._user_table.users
+        return self.user_table.users
 
     @property
     def had_authentication(self) -> bool:
         """Whether the cluster that was backed up refused anonymous clients."""
-        return self._user_table.mode is Mode.ON or self.manifest.required_tls
+        return self.user_table.mode is Mode.ON or self.manifest.required_tls
 
     @property
-    def _user_table(self) -> UserTable:
+    def user_table(self) -> UserTable:
         """The newest of the groups' tables. A backup has no copy of the controllers, which keep it."""
         tables = [each[0].users for each in self._machines.values()]
         tables += [each[0].users for each in self.coordinators.values()]
         return max(tables, key=lambda table: table.num, default=UserTable())
+
+    @property
+    def rules(self) -> dict[bytes, int]:
+        """The `keep_ms` of the retention rules, by prefix. If the shards differ, the longest counts."""
+        return dict(sorted({(rule.prefix, rule.keep_ms) for shard, _ in self.shards.values() for rule in shard.rules}))
+
+    def machine_of(self, shard: int) -> KvMachine:
+        machine, _ = self._machines[self.manifest.places[shard]]
+        return machine
 
     def pairs(
         self, prefix: bytes = b"", start: tuple[int, bytes] = (0, b""), shards: Collection[int] | None = None

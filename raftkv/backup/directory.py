@@ -60,7 +60,7 @@ class Directory:
 
         This avoids `Path.glob`, `exists`, `is_dir` and `is_symlink`, which hide I/O errors.
         """
-        names = _names_in(self.path) if names is None else names
+        names = names_in(self.path) if names is None else names
         contents, problems, link_targets = {}, {}, set()
         for name in sorted(name for name in names if not name.startswith("._")):
             path = self.path / name
@@ -89,17 +89,15 @@ class Directory:
 
     def _catalog(self) -> Catalog:
         """Return the catalog of a directory that a backup is being written into."""
-        names = _names_in(self.path)
+        names = names_in(self.path)
         if READING_LOCK not in names:  # an unmounted file system looks like an empty directory
             raise OSError(errno.ENOENT, "the directory or its lock file has disappeared", str(self.path))
         return self.catalog(names)
 
     def _files(self) -> list[str]:
         """Return the paths of all data files, relative to the directory."""
-        stores = filter(_STORE.fullmatch, _names_in(self.path / FILES))
-        return data_files(
-            f"{FILES}/{store}/{name}" for store in stores for name in _names_in(self.path / FILES / store)
-        )
+        stores = filter(_STORE.fullmatch, names_in(self.path / FILES))
+        return data_files(f"{FILES}/{store}/{name}" for store in stores for name in names_in(self.path / FILES / store))
 
     # ---- making a backup
 
@@ -268,7 +266,7 @@ def read_manifest(path: Path) -> Manifest:
         return decode_manifest(file.read(MANIFEST_BYTES_MAX), str(path))
 
 
-def _names_in(directory: Path) -> list[str]:
+def names_in(directory: Path) -> list[str]:
     """List a directory that may not exist. Unlike `Path.glob`, raise any other error."""
     try:
         return os.listdir(directory)  # noqa: PTH208

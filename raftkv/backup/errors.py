@@ -31,3 +31,28 @@ class LeaseLost(BackupError):
 
 class LedgerDamaged(BackupError):
     """A bucket's ledger can't be decoded."""
+
+
+class IncrementDamaged(BackupError):
+    """An increment of a continuous backup is missing, or not as it was written."""
+
+    def __init__(
+        self, where: str, problem: str, remedy: str = "specify a manifest, to restore a full backup without increments"
+    ) -> None:
+        super().__init__(f"{where} {problem}: recover that file, or {remedy}")
+        self.where = where
+        self.problem = problem
+
+
+class NewerRelease(BackupError):
+    """A file has a format or a cluster version that this release doesn't know."""
+
+    def __init__(self, where: str, release: str, own_release: str) -> None:
+        super().__init__(
+            f"{where} was written by release {release}, and release {own_release} can't read it: use that release or "
+            "a later one"
+        )
+
+
+class FollowerStopped(BackupError):
+    """A follower must not go on. It retries after all other errors of the place."""

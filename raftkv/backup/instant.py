@@ -56,7 +56,7 @@ class Copy(NamedTuple):
 
     `held` has the state and the partner of each shard there, by its number. The partner is the gid of the group at the
     other end, if the shard is on its way. `deciders` are the coordinator groups whose logs decide its prepared
-    transactions.
+    transactions. `trails` has the chain and the position of each shard that records its changes.
     """
 
     files: GroupFiles
@@ -64,6 +64,7 @@ class Copy(NamedTuple):
     offset: int
     held: dict[int, tuple[int, int]]
     deciders: frozenset[int] = frozenset()
+    trails: Mapping[int, tuple[bytes, int]] = {}
 
 
 class Instant(NamedTuple):
@@ -181,7 +182,7 @@ class _Attempt:
         exposed = [each["exposure"] for each in answers if "exposure" in each and each["exposure"]["listeners"]]
         if exposed and standing.auth.mode != Mode.ON and not any(each["open"] for each in exposed):
             manifest = manifest._replace(required_tls=True)
-        return Instant(manifest, copies, self.write_barrier_s)
+        return Instant(_with_chain(manifest, copies), copies, self.write_barrier_s)
 
     async def keep_copies(self) -> None:
         """Ask about the copies now and then, until cancelled: the last one may wait long for its turn to be read."""
@@ -262,13 +263,14 @@ class _Attempt:
                     raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
                 deadline_s += MAKING_S_MAX
         try:
-            held, store_id, total_bytes, rows, deciders, *_ = answer
+            held, store_id, total_bytes, rows, deciders, *more = answer
             files = GroupFiles(
                 group.role, group.gid, view.answers[address]["replica"], bytes(store_id).hex(), parts_of(rows)
             )
             offset = total_bytes - sum(part.size_bytes for part in files.parts)
             states = {shard: (state, gid) for shard, state, gid, _ in held}
-            return Copy(files, address, offset, states, frozenset(deciders))
+            trails = {shard: (bytes(chain), int(end)) for shard, chain, end in (more[0] if more else ())}
+            return Copy(files, address, offset, states, frozenset(deciders), trails)
         except (ValueError, TypeError):
             raise bad_reply("a checkpoint status request") from None
 
@@ -280,6 +282,16 @@ class _Attempt:
             self._left |= await self._client.moved_away()
             raise Unavailable(f"none of the responding groups holds shard {missing[0]}")
         return tuple(places.get(shard, NO_GROUP) for shard in range(latest.shards))
+
+
+def _with_chain(manifest: Manifest, copies: Sequence[Copy]) -> Manifest:
+    """Record the trails' positions, if all shards are recording for the same chain."""
+    of_group = {copy.files.gid: copy.trails for copy in copies if copy.files.role == "shardkv"}
+    trails = [of_group.get(gid, {}).get(shard, (b"", 0)) for shard, gid in enumerate(manifest.places)]
+    chain, _ = trails[0]
+    if not chain or any(other != chain for other, _ in trails):
+        return manifest
+    return manifest._replace(chain=chain, positions=tuple(position for _, position in trails))
 
 
 def _check_coordinators(standing: ConfigReply, copies: Sequence[Copy]) -> None:

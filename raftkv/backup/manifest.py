@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 
 from raftkv import __version__
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, NewerRelease
 from raftkv.protocol.cluster_versions import PRESENT
 from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.messages import ROLES
@@ -66,6 +66,8 @@ class Manifest(NamedTuple):
 
     `required_tls` says that authentication wasn't on, but that the cluster's listeners beyond loopback admitted only
     clients with a certificate or a login. Neither 0.6.0 nor a salvage knows that.
+
+    If the backup was made during a `chain` of a continuous backup, `positions` has the end of each shard's trail.
     """
 
     cluster_id: str
@@ -80,6 +82,8 @@ class Manifest(NamedTuple):
     clock_ms: int = 0
     lags_ms: tuple[int, ...] = ()
     required_tls: bool = False
+    chain: bytes = b""
+    positions: tuple[int, ...] = ()
 
     @property
     def id(self) -> bytes:
@@ -131,6 +135,8 @@ class Manifest(NamedTuple):
             "clock_ms": self.clock_ms,
             "lags_ms": self.lags_ms,
             "required_tls": self.required_tls,
+            "chain": self.chain.hex(),
+            "positions": self.positions,
         }
         backup |= {name: value for name, value in optional.items() if value}
         number = FORMAT if self.salvage is None else SALVAGE_FORMAT
@@ -152,10 +158,7 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
     with suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError):
         document = json.loads(encoded)
         if document["format"] > SALVAGE_FORMAT or document["backup"]["level"] > PRESENT.highest:
-            raise BackupError(
-                f"{where} was written by release {document['release']}, and release {__version__} can't read it: "
-                "use that release or a later one"
-            )
+            raise NewerRelease(where, document["release"], __version__)
         backup = document["backup"]
         if checksum_of(backup) != document["sha256"]:
             raise BackupError(f"{where} has been changed (checksum mismatch)")
@@ -184,6 +187,8 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
             int(backup.get("clock_ms", 0)),
             tuple(map(int, backup.get("lags_ms", ()))),
             bool(backup.get("required_tls")),
+            bytes.fromhex(backup.get("chain", "")),
+            tuple(map(int, backup.get("positions", ()))),
         )
         if _is_consistent(manifest):
             return manifest
@@ -204,6 +209,7 @@ def _is_consistent(manifest: Manifest) -> bool:
         )
         and len(groups) == len(manifest.groups)
         and all(group.role in ROLES and group.store for group in manifest.groups)  # both become parts of paths
+        and len(manifest.positions) == (len(manifest.places) if manifest.chain else 0)
         and 0 < len(manifest.places) <= SHARDS_MAX
         and all(("shardkv", gid) in groups for gid in manifest.places if gid)
     )

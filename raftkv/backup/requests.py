@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from raftkv.client.admin.controllers import Controllers
 from raftkv.client.admin.users import Rollout, UserChange, standing, submit
@@ -15,8 +15,26 @@ from raftkv.client.rpc.cluster import bad_reply, result_of
 from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
-from raftkv.machines.commands.controller import AddUser, RecordBackup, RestoreBegin, RestoreEnd, RestoreMark
-from raftkv.machines.commands.maintenance import Piece, RestoreClose, RestoreFill, RestorePieces
+from raftkv.machines.commands.controller import (
+    AddUser,
+    BeginChain,
+    EndChain,
+    RecordBackup,
+    RecordCut,
+    RestoreBegin,
+    RestoreEnd,
+    RestoreEndAt,
+    RestoreMark,
+    RestoreStep,
+)
+from raftkv.machines.commands.maintenance import (
+    Piece,
+    RestoreClear,
+    RestoreClose,
+    RestoreFill,
+    RestorePieces,
+    RestoreRows,
+)
 from raftkv.machines.commands.transactions import TxnDecide, TxnProbe
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
@@ -25,12 +43,15 @@ from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.restores import Restore
 from raftkv.protocol.replies.status import StatusReply
+from raftkv.protocol.replies.trails import NONCE_BYTES, ChainState, Coverage, chain_id
 from raftkv.protocol.replies.transactions import decode_decide_reply
 from raftkv.protocol.requests.backups import BackupPrepare, BackupRead, BackupRequest
 from raftkv.protocol.requests.cluster import LATEST_CONFIG, ListUsers
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest
 from raftkv.protocol.timeouts import PAUSE_S_MIN, pause_s
 from raftkv.protocol.users import User
+
+T = TypeVar("T")
 
 ANSWER_SHARE = 0.8
 """For which share of a write barrier a leader may take to set or release it. The other groups wait meanwhile."""
@@ -96,15 +117,32 @@ class BackupClient(Controllers):
         """Tell the controllers that the backup of this cluster time is complete."""
         await self._change("backup completion record", RecordBackup(*NO_SESSION, cluster_time_ms))
 
+    async def begin_chain(self, replaces: bytes | None) -> bytes:
+        """Return the ID of a new chain. Raise BadRequest if another follower has a chain other than `replaces`."""
+        command = BeginChain(*NO_SESSION, self._cluster.rng.randbytes(NONCE_BYTES), replaces)
+        return chain_id(await self._change("start of a chain", command), command.nonce)
+
+    async def end_chain(self) -> bytes:
+        """End the continuous backup. Return the ID with which to end the trails."""
+        command = EndChain(*NO_SESSION, self._cluster.rng.randbytes(NONCE_BYTES))
+        return chain_id(await self._change("end of the continuous backup", command), command.nonce)
+
+    async def record_cut(self, chain: bytes, coverage: Coverage | None) -> ChainState:
+        return ChainState(await self._change("follower's report", RecordCut(*NO_SESSION, chain, coverage)))
+
     async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
         return await self._change("start of the restore", RestoreBegin(*NO_SESSION, backup_id, floor_ms))
 
     async def mark_restore(self, number: int, mark: bytes) -> None:
         await self._change("restore progress update", RestoreMark(*NO_SESSION, number, mark))
 
-    async def end_restore(self, number: int, *, is_complete: bool) -> bool:
-        """Complete or cancel a restore, unless it is over. Return whether it is complete."""
-        name, end = "end of the restore", RestoreEnd(*NO_SESSION, number, is_complete)
+    async def begin_step(self, number: int, step: int, floor_ms: int, mark: bytes) -> None:
+        await self._change("restore progress update", RestoreStep(*NO_SESSION, number, step, floor_ms, mark))
+
+    async def end_restore(self, number: int, *, is_complete: bool, step: int = 0) -> bool:
+        """Complete or cancel a restore, unless it is over. Return whether it is complete. `step` is its last one."""
+        name = "end of the restore"
+        end = RestoreEndAt(*NO_SESSION, number, step) if step else RestoreEnd(*NO_SESSION, number, is_complete)
         with suppress(OutcomeUnknown):  # cluster time jumps with it, so an attempt that is sent again has expired
             return number == await self._change(name, end)
         return number == await self._change(name, end)
@@ -152,7 +190,16 @@ class BackupClient(Controllers):
         """Like `fill_group`, for collections."""
         return self._log_at(shard_map, gid, RestorePieces(number, pieces).encode(), int)
 
-    async def _log_at(self, shard_map: ShardMap, gid: int, command: bytes, result_type: type[int]) -> int:
+    def store_rows(self, shard_map: ShardMap, gid: int, command: RestoreRows) -> Coroutine[Any, Any, int]:
+        """Like `fill_group`, for a step of a continuous backup."""
+        return self._log_at(shard_map, gid, command.encode(), int)
+
+    async def clear_range(self, shard_map: ShardMap, command: RestoreClear) -> None:
+        """Repeat the command until it has deleted its whole range."""
+        while resume := await self._log_at(shard_map, shard_map.owners[command.shard], command.encode(), bytes):
+            command.low = resume
+
+    async def _log_at(self, shard_map: ShardMap, gid: int, command: bytes, result_type: type[T]) -> T:
         """Have a group carry out a command that may be repeated, so that no outcome is ever unknown."""
         cluster = self._cluster
 

@@ -10,23 +10,22 @@ opens. A full restore therefore stores expiring keys last, and all of them again
 from __future__ import annotations
 
 import asyncio
-import math
-from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import aclosing
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
 
 from raftkv.backup.at_rest import Saved, SavedCollection
 from raftkv.backup.clocks import Ttls, left_after
 from raftkv.backup.errors import BackupError
+from raftkv.backup.filling import BATCH_BYTES, BATCH_PAIRS, MARK_S, NOT_EMPTY, Batch, Filling
 from raftkv.backup.instant import check_cluster_version
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
-from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.maintenance import Piece
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.records import Pair
@@ -36,24 +35,12 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.replies.restores import Restore
 
-BATCH_PAIRS = 2_000
-BATCH_BYTES = 900 * 1024
-BATCHES_AT_ONCE = 12
-QUEUED_S = 0.5
-"""Fewer batches are in flight if the cluster needs longer than this for them. A batch that is not answered within a
-second is sent again, which would overload a slow link or disk further."""
-MARK_S = 1.0
-"""How often the controllers are told how far the restore is."""
 LATE_S_MAX = 1.0
 """If storing the expiring keys takes longer, they would expire late by that much, so they are stored a second time."""
 HELD_BYTES_MAX = 64 << 20
 PAIR_BYTES = 200
 """Expiring keys are read from the backup only once if they fit into HELD_BYTES_MAX, with this overhead for each."""
 OPEN_POLL_S = 0.05
-NOT_EMPTY = (
-    "the cluster is not empty, and nothing was changed: restore into a new cluster, or restore selected keys into "
-    "this one with --only PREFIX or --all"
-)
 HAS_OLD_VALUES = (
     "the cluster has retained old values, which a full restore would delete, and nothing was changed: revert the "
     "deletion with `raftkv-kv Undo`, restore with --all, or remove each rule with `raftkv-ctl Retain PREFIX --off`"
@@ -81,43 +68,17 @@ class Mark(NamedTuple):
         return encoded
 
 
-class _Batch(NamedTuple):
-    """`mark` says where the next batch begins."""
-
-    pairs: list[Pair | Piece]
-    size_bytes: int
-    mark: Mark
+_Batch = Batch[list[Pair | Piece], Mark]
 
 
-class Restoring:
-    """A restore that has begun, so that the shard map can't change. `mark` says where its pairs go on.
-
-    `stored_bytes` counts the keys and values that this object has stored.
-    """
+class Restoring(Filling[list[Pair | Piece], Mark]):
+    """The restore of one full backup. `mark` says where its pairs go on."""
 
     def __init__(self, client: BackupClient, shard_map: ShardMap, restore: Restore) -> None:
-        self.stored_bytes = 0
-        self._at_once = 1
-        self._client = client
-        self._map = shard_map
-        self._restore = restore
+        super().__init__(client, shard_map, restore)
         self._held: list[tuple[int, Saved]] | None = None
         self._was_begun = bool(restore.mark)
         self.mark = Mark(*msgpack.unpackb(restore.mark)) if restore.mark else Mark()
-
-    @classmethod
-    async def begin(cls, client: BackupClient, backup_id: bytes, floor_ms: int) -> Restoring:
-        """Close the cluster for a backup, unless it is closed for that one. Raise BackupError if a group has data."""
-        number = await client.begin_restore(backup_id, floor_ms)
-        standing = await client.standing()
-        shard_map, restore = ShardMap.decode(standing.encoded_map), standing.restore
-        if restore.is_over(number):
-            raise BackupError("another client has just completed or cancelled the restore")
-        closing = [client.close_group(shard_map, gid, restore) for gid in shard_map.groups]
-        if not all(await gather_ordered(closing, len(closing))):
-            await client.end_restore(number, is_complete=False)
-            raise BackupError(NOT_EMPTY)
-        return cls(client, shard_map, restore)
 
     async def choose_ttls(self, ttls: Ttls) -> None:
         """Adapt `mark` to how TTLs are restored, which an interrupted restore may have done differently."""
@@ -173,11 +134,6 @@ class Restoring:
                 return await asyncio.sleep(lead_s - took_s)
             lead_s, age_ms = took_s, max(age_ms, ttls.age_ms() + int(took_s * 1000))
 
-    async def complete(self) -> None:
-        """Tell the controllers that all pairs are there. The groups then open by themselves."""
-        if not await self._client.end_restore(self._restore.number, is_complete=True):
-            raise BackupError("another client has cancelled the restore")
-
     def _holding(self, pairs: Iterable[tuple[int, Saved]]) -> Iterator[tuple[int, Saved]]:
         """Yield all pairs of the backup, and keep the expiring ones in `_held` unless they take too much memory."""
         held, size_bytes = [], 0
@@ -190,46 +146,19 @@ class Restoring:
         if size_bytes <= HELD_BYTES_MAX:
             self._held = held
 
-    async def _store_all(self, batches: Iterable[_Batch], throttle: Throttle) -> AsyncGenerator[Mark]:
-        """Store several batches at a time. Yield the mark of each once it and all before it are stored."""
-        loop = asyncio.get_running_loop()
-        under_way: deque[asyncio.Task[Mark]] = deque()
-        try:
-            for batch, size_bytes, mark in batches:
-                await throttle.wait(size_bytes)
-                under_way.append(loop.create_task(self._store(batch, size_bytes, mark, len(under_way) + 1)))
-                await asyncio.sleep(0)
-                while under_way and (len(under_way) >= self._at_once or under_way[0].done()):
-                    yield await under_way.popleft()
-            while under_way:
-                yield await under_way.popleft()
-        finally:
-            for task in under_way:
-                task.cancel()
-            await asyncio.gather(*under_way, return_exceptions=True)
-
-    async def _store(self, batch: list[Pair | Piece], size_bytes: int, mark: Mark, in_flight: int) -> Mark:
-        if not batch:
-            return mark
-        loop = asyncio.get_running_loop()
+    def _requests(self, items: list[Pair | Piece]) -> list[Coroutine[Any, Any, int]]:
         owners = self._map.owners
         shards = len(owners)
         of_group: defaultdict[int, list[Pair]] = defaultdict(list)
         pieces: defaultdict[int, list[Piece]] = defaultdict(list)
-        for pair in batch:
+        for pair in items:
             if isinstance(pair, Pair):
                 of_group[owners[shard_of(pair.key, shards)]].append(pair)
             else:
                 pieces[owners[shard_of(pair.key, shards)]].append(pair)
         fills = [self._client.fill_group(self._map, gid, self._restore.number, some) for gid, some in of_group.items()]
         fills += [self._client.fill_pieces(self._map, gid, self._restore.number, some) for gid, some in pieces.items()]
-        del batch, of_group, pieces  # or the garbage collector would traverse the pairs of all batches in flight
-        sent_s = loop.time()
-        await gather_ordered(fills, len(fills))
-        batches_per_s = in_flight / max(loop.time() - sent_s, 0.001)
-        self._at_once = min(BATCHES_AT_ONCE, math.ceil(QUEUED_S * batches_per_s))
-        self.stored_bytes += size_bytes
-        return mark
+        return fills
 
 
 class Gauge:
@@ -275,7 +204,7 @@ def _batches(pairs: Iterable[tuple[int, Saved | Piece | None]], begun: Mark, bat
                 size_bytes += len(key) + len(pair.value)
                 for number, page in pair.pages(begun.page if key == begun.key else 0):
                     if piece.pages and (length >= BATCH_PAIRS or size_bytes >= batch_bytes):
-                        yield _Batch(batch, size_bytes, Mark(shard, key, before, number, age_ms))
+                        yield Batch(batch, size_bytes, Mark(shard, key, before, number, age_ms))
                         piece = Piece(*root, [])
                         batch, size_bytes, length = [piece], len(key) + len(pair.value), 1
                     piece.pages.append((number, page))
@@ -283,10 +212,10 @@ def _batches(pairs: Iterable[tuple[int, Saved | Piece | None]], begun: Mark, bat
                     length += 1
             before += 1
         if length >= BATCH_PAIRS or size_bytes >= batch_bytes:
-            yield _Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
+            yield Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
             batch, size_bytes, length = [], 0, 0
     if length:
-        yield _Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
+        yield Batch(batch, size_bytes, Mark(shard, key + b"\0", before, 0, age_ms))
 
 
 def _retimed(

@@ -6,18 +6,9 @@ A rule is never shortened, because that would delete old values. Functions raise
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.undo.rules import read_rules
-
-if TYPE_CHECKING:
-    from raftkv.backup.contents import Contents
-
-
-def saved_rules(contents: Contents) -> dict[bytes, int]:
-    """Return the `keep_ms` of a backup's rules, by prefix. If its shards differ, the longest counts."""
-    return dict(sorted({(rule.prefix, rule.keep_ms) for shard, _ in contents.shards.values() for rule in shard.rules}))
 
 
 async def reinstate_rules(kv: RaftKV, saved: Mapping[bytes, int]) -> dict[bytes, int]:

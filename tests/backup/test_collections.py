@@ -174,7 +174,7 @@ def test_a_restore_resumes_within_a_collection_and_sends_bounded_batches(monkeyp
     whole, target = Target(), Target()
     whole.restore(source)
     monkeypatch.setattr(restoring, "BATCH_BYTES", 3_000)
-    monkeypatch.setattr(restoring, "BATCHES_AT_ONCE", 1)
+    monkeypatch.setattr("raftkv.backup.filling.BATCHES_AT_ONCE", 1)
     marks = []
     for _ in range(100):
         target.commands_left = 3

@@ -62,6 +62,11 @@ class Pins:
         self.renewal = asyncio.get_running_loop().create_task(self._renew(), name="renewal of a snapshot")
         cluster.on_close[self._stop] = None
 
+    @property
+    def owners(self) -> list[int]:
+        """The gid of the group that has pinned each shard."""
+        return self._cut.owners
+
     async def read(self, call: Call, read: ReadRequest, decode: Callable[[Any], T]) -> T:
         """A `ReadAt` for the pinned state."""
         if self._stop not in self._cluster.on_close:

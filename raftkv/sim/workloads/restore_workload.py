@@ -15,9 +15,10 @@ from contextlib import suppress
 
 from raftkv.backup.clocks import GAP_MS, Ttls, read_clock
 from raftkv.backup.errors import BackupError
+from raftkv.backup.filling import NOT_EMPTY
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.requests import BackupClient
-from raftkv.backup.restoring import NOT_EMPTY, Mark, Restoring
+from raftkv.backup.restoring import Mark, Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
 from raftkv.client.values import Value

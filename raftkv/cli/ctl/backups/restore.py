@@ -23,7 +23,6 @@ from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
 from raftkv.backup.preview import preview
 from raftkv.backup.restoring import Gauge, Mark, Restoring, cancel, check_begin, check_target, wait_until_open
-from raftkv.backup.retention import saved_rules
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.selected import bring_back
 from raftkv.backup.stream import StreamReader, open_stream
@@ -272,7 +271,7 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
         # A directory or bucket is verified first, so that a damaged one changes nothing. A stream may take hours to
         # read, so the cluster is closed to clients first, unless the contents decide whether to restore at all.
         verified = None if source.is_stream and not source.open_at else await source.open()
-        if verified and not is_closed and (rules := saved_rules(verified)):
+        if verified and not is_closed and (rules := verified.rules):
             await check_target(client, session.kv(call.options))
             await set_rules_again(session, call, rules)  # closed shards accept none, but keep those they have
         try:
@@ -304,7 +303,7 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
         except (BackupError, BadRequest):  # another client has ended the restore
             advise("")
             raise
-        rules = saved_rules(contents)
+        rules = contents.rules
         advise("; ".join(filter(None, (OPENING, rules_advice(session, rules)))))
         await wait_until_open(client)
     if rules:

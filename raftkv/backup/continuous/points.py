@@ -1,0 +1,111 @@
+"""Selects the full backup and the increments that restore a time, and lists the periods that can be restored.
+
+Functions raise BackupError and OSError. A numbered manifest with a chain promises that its place has the increments
+from then on. Any other manifest is used alone once they are gone, because retention keeps none for it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftkv.backup.catalog import Catalog
+from raftkv.backup.continuous.chains import Chain
+from raftkv.backup.continuous.increments import Header, has_reached
+from raftkv.backup.continuous.shelves import Shelf
+from raftkv.backup.errors import IncrementDamaged
+from raftkv.backup.manifest import Manifest
+from raftkv.protocol.limits import ID_BYTES
+
+
+class Point(NamedTuple):
+    """A state that can be restored: the full backup `base`, and the increments `numbers` of `chain`, up to `cut`."""
+
+    base: Manifest
+    chain: Chain
+    numbers: range
+    cut: Header
+
+    @property
+    def id(self) -> bytes:
+        """Identifies the restore. It doesn't depend on the cut, so a resumed restore may go on to a later one."""
+        return _replay_id(self.base)
+
+    @property
+    def manifest(self) -> Manifest:
+        """The base's manifest, with the times of the cut."""
+        cut = self.cut
+        return self.base._replace(cluster_time_ms=cut.cluster_time_ms, made_ms=cut.made_ms, clock_ms=cut.taken_ms)
+
+
+class Period(NamedTuple):
+    """The Unix times from a chain's oldest full backup to its latest cut, and the number of its increments."""
+
+    chain: bytes
+    from_ms: int
+    to_ms: int
+    increments: int
+
+
+def _replay_id(base: Manifest) -> bytes:
+    return hashlib.sha256(b"increments after " + base.id).digest()[:ID_BYTES]
+
+
+async def find_point(
+    shelf: Shelf, catalog: Catalog, at_ms: int | None, is_resumed: Callable[[bytes], bool] = lambda _: False
+) -> Point | None:
+    """Return the latest cut, or the latest by `at_ms`; None if the full backup `catalog.latest(at_ms)` is to be used.
+
+    `is_resumed(id)` says whether the restore with a `Point.id` or `Manifest.id` is in progress. Its base is preferred
+    to a full backup that was made since it began.
+    """
+    latest = catalog.latest(at_ms)
+    if not latest.chain or is_resumed(latest.id):
+        return None
+    earlier = [
+        each for each in catalog.manifests.values() if each.chain == latest.chain and each.made_ms <= latest.made_ms
+    ]
+    resumed = next((each for each in earlier if is_resumed(_replay_id(each))), None)
+    base, chain = resumed or latest, await Chain.open(shelf, latest.chain)
+    cut = await chain.last_cut(at_ms)
+    is_promised = base in catalog.numbered.values()
+    if cut is None or not has_reached(cut.positions, base.positions) or (cut.made_ms < base.made_ms and not resumed):
+        if is_promised and await chain.first_after(base.positions) is None:
+            raise await _beginning_damage(chain)
+        return None
+    first = await chain.first_after(base.positions, cut.number + 1)
+    if first is None and is_promised:
+        raise await _beginning_damage(chain)
+    return None if first is None else Point(base, chain, range(first, cut.number + 1), cut)
+
+
+async def _beginning_damage(chain: Chain) -> IncrementDamaged:
+    """Return why the chain doesn't reach back to a full backup."""
+    try:
+        await chain.header(chain.numbers.start or 1)
+    except IncrementDamaged as damage:
+        return damage
+    return IncrementDamaged(chain.where(chain.numbers.start - 1), "is missing")
+
+
+async def find_periods(shelf: Shelf, catalog: Catalog) -> list[Period]:
+    """Return the period of each chain that has a numbered full backup, oldest first. Only headers are verified."""
+    periods = []
+    for id in sorted({each.chain for each in catalog.numbered.values() if each.chain}):
+        bases = [each for each in catalog.numbered.values() if each.chain == id]
+        chain = await Chain.open(shelf, id)
+        if await chain.first_after(bases[0].positions) is None:
+            raise await _beginning_damage(chain)
+        cut = await chain.last_cut(None)
+        periods.append(
+            Period(id, bases[0].made_ms, max(bases[-1].made_ms, cut.made_ms if cut else 0), len(chain.numbers))
+        )
+    return periods
+
+
+async def tied_to(shelf: Shelf, manifest: Manifest) -> Manifest:
+    """Return a new backup's manifest, without its chain unless the place that gets it has that chain's increments."""
+    if manifest.chain and manifest.chain not in await shelf.chains():
+        return manifest._replace(chain=b"", positions=())
+    return manifest
