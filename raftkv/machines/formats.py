@@ -117,6 +117,7 @@ LIMITS: Final = (
     Since("protocol.limits.TXN_KEYS_MAX", 10000),
     Since("protocol.limits.TXN_BYTES_MAX", 8388608),
     Since("protocol.limits.TXN_RANGES_MAX", 1024, 3),
+    Since("machines.commands.maintenance.ROOT_BYTES_MIN", 9, 2),
     Since("machines.shardkv.changes.trails.ROW_BYTES_MAX", 8192, 6),
     Since("machines.shardkv.keys.replayed_rows.CLEARED_ROWS_MAX", 2048, 6),
     Since("machines.shardkv.keys.replayed_rows.CLEARED_BYTES_MAX", 4194304, 6),

@@ -82,6 +82,10 @@ min_timestamp_ms cluster_time_ms clock_ms
 2 GROUP 60 TXN_SWEEP safe_ms shards
 2 GROUP 61 USERS base_num num mode revoked_num rows names
 2 GROUP 63 RESTORE_PIECES restore pieces
+6 GROUP 112 SET_TRAIL … chain bytes_max
+6 GROUP 113 TRIM_TRAIL … chain position
+6 GROUP 114 RESTORE_ROWS restore step floor_ms clock_ms values pages receipts
+6 GROUP 115 RESTORE_CLEAR restore step shard low high source_count source_shards
 0 CONTROLLER 64 INIT cluster_id shards
 0 CONTROLLER 65 JOIN … groups
 0 CONTROLLER 66 LEAVE … gids
@@ -108,6 +112,11 @@ min_timestamp_ms cluster_time_ms clock_ms
 3 CONTROLLER 103 PLACE revision config_num change
 4 CONTROLLER 104 PERMIT revision change
 5 CONTROLLER 105 CORRECT_JOIN … groups config_num reached
+6 CONTROLLER 116 RESTORE_STEP … restore step floor_ms mark
+6 CONTROLLER 117 RESTORE_END_AT … restore step
+6 CONTROLLER 118 BEGIN_CHAIN … nonce replaces
+6 CONTROLLER 119 END_CHAIN … nonce
+6 CONTROLLER 120 RECORD_CUT … chain coverage
 0 COORDINATOR 33 MAP_TIME cluster_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
 2 COORDINATOR 61 USERS base_num num mode revoked_num rows names
@@ -151,8 +160,9 @@ protocol.node_records.Decision revision time_ms reason
 machines.nodes.book._Head revision policy decisions
 node.directory.Recorded assignment store verdict
 node.directory.NodeFile version id address cluster_id shards revision state controllers nodes replicas
+protocol.replies.trails.Coverage cut_ms oldest_unix_ms latest_unix_ms
 """
-"""The records of cluster version 3 that are stored by position, with their fields or values."""
+"""The records that are stored by position, with their fields or values."""
 
 
 def row(machine: str, kind: type[Command]) -> str:

@@ -49,6 +49,8 @@ SAMPLES = [
     (reads.Versions(0, 7, [b"k"]), 2, [9, 0, 14, 7, [b"k"]]),
     (reads.ReadRules(0, 7, b"p", [7, 8]), 2, [9, 0, 15, 7, b"p", [7, 8]]),
     (reads.ReadJournal(0, 7, b"p", b"", True, (5, 1), 10, 99, 3), 2, [9, 0, 16, 7, b"p", b"", True, [5, 1], 10, 99, 3]),
+    (reads.ReadTrails(0, 7, ID, [(7, 5), (8, 6)], 99), 2, [9, 0, 17, 7, ID, [[7, 5], [8, 6]], 99]),
+    (reads.ReadUsers(0, 7), 2, [9, 0, 18, 7]),
     (reads.PinnedRead(reads.Get(160, 7, b"k"), ID), 2, [9, 160, 1, 7, b"k", ID]),
     (reads.PinnedRead(reads.ReadShards(128, 7), ID), 2, [9, 128, 7, 7, ID]),
     (watches.WatchStart(16, b"k", 7), 19, [1, 16, b"k", 7]),

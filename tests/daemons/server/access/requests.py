@@ -27,16 +27,20 @@ WRITE      | user               | 1=put 2=append 3=delete 4=cas 5=put_expiring 6
 WRITE      | user               | 11=incr 12=operate 14=incr_expiring 15=overwrite 16=incr_capped
 WRITE      | user audited       | 10=clear 13=delete_slice
 WRITE      | admin audited      | 17=retain
+WRITE      | backup audited     | 112=set_trail 113=trim_trail
 READ       | user               | 1=get 2=scan 3=txn_status 4=check 5=scan 6=get 7=shards 8=exists 9=queue 10=read
 READ       | user               | 11=read 12=scan 13=check 14=check 15=retain 16=changes
+READ       | backup             | 17=read_trails
+READ       | backup audited     | 18=read_users
 CONFIG     | user               | query
 STATUS     | monitor filtered   | status
 CONTROL    | admin audited      | 65=join 66=leave 67=move 68=give_up 69=drain 70=lift 71=leave_drained 75=lose
 CONTROL    | admin audited      | 76=restore_begin 78=restore_end 97=secret 98=allow 99=deny 100=remove_user
-CONTROL    | admin audited      | 101=add_user 102=auth 105=correct_join
+CONTROL    | admin audited      | 101=add_user 102=auth 105=correct_join 117=restore_end_at
 CONTROL    | node               | 72=register 73=found 74=locate
-CONTROL    | admin              | 77=restore_mark
-CONTROL    | backup audited     | 79=backed_up
+CONTROL    | admin              | 77=restore_mark 116=restore_step
+CONTROL    | backup audited     | 79=backed_up 118=begin_chain 119=end_chain
+CONTROL    | backup             | 120=record_cut
 TRANSFER   | admin audited      | transfer
 SHARD      | node               | 1=migration 2=migration 3=migration 4=migration 5=migration 6=migration 7=migration
 SHARD      | node               | 8=pause_pops
@@ -139,12 +143,12 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (READERS, read(ReadOp.PAGES, b"k/", None, 9, 99, [0])),
         (READERS, read(ReadOp.RANGE, b"k/", b"", None, [0], 9, 99, 0)),
         (READERS, read(ReadOp.CHECK_RANGE, b"k/", b"", None, [0], [1, 1, 1])),
-        (WITH_A_GRANT, (Verb.PIN, [1, PinOp.OPEN, txid()])),
+        (WITH_A_GRANT | BACKUPS, (Verb.PIN, [1, PinOp.OPEN, txid()])),
         (USERS, (Verb.PIN, [1, PinOp.RELEASE, txid()])),
         *[(NODES, (Verb.PIN, [1, each, txid()])) for each in (PinOp.SERVED, PinOp.CANCEL)],
         (NODES, (Verb.PIN, [1, PinOp.CONFIRM, txid(), 0, 0])),
         (NODES, (Verb.PIN, [1, PinOp.HOLD, txid(), 0, []])),
-        (WITH_A_GRANT, (Verb.COORDINATE, [CoordinateOp.SNAPSHOT])),
+        (WITH_A_GRANT | BACKUPS, (Verb.COORDINATE, [CoordinateOp.SNAPSHOT])),
         (NODES, (Verb.COORDINATE, [CoordinateOp.DEFER, 0])),
         (READERS, read(ReadOp.GETS, [b"k/x/1", K])),
         (READERS, read(ReadOp.VERSIONS, [b"k/x/1", K])),
@@ -213,9 +217,18 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.USERS, [UsersOp.LIST])),
         *[(BACKUPS, (Verb.BACKUP, [each, 9, *([0, 9] if each is BackupOp.READ else [])])) for each in BackupOp],
         (BACKUPS, control(op.BACKED_UP, 1)),
+        (BACKUPS, control(op.BEGIN_CHAIN, bytes(8), None)),
+        (BACKUPS, control(op.END_CHAIN, bytes(8))),
+        (BACKUPS, control(op.RECORD_CUT, TXID, [1, 2, 3])),
+        (BACKUPS, write(op.SET_TRAIL, TXID, 0)),
+        (BACKUPS, write(op.TRIM_TRAIL, TXID, 1)),
+        (BACKUPS, read(ReadOp.TRAILS, TXID, [[0, 1]], 99)),
+        (BACKUPS, read(ReadOp.USERS)),
         (ADMINS, (Verb.CONTROL, [packed(op.RESTORE_BEGIN, -1, TXID, 1, 2, 0, TXID, 1)])),  # fails: first_unacked > seq
         (ADMINS, control(op.RESTORE_MARK, 9, b"")),
         (ADMINS, control(op.RESTORE_END, 9, False)),
+        (ADMINS, control(op.RESTORE_STEP, 9, 1, 1, b"")),
+        (ADMINS, control(op.RESTORE_END_AT, 9, 1)),
         (ADMINS, (Verb.RESTORE, [packed(op.RESTORE_FILL, 9, [[K, b"v", 0]])])),
         (NODES, control(op.REGISTER, 0, [])),
         (NODES, control(op.FOUND, "shardkv", 9, [])),
