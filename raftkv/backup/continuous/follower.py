@@ -72,7 +72,10 @@ class Schedule(NamedTuple):
 
 
 class Follower:
-    """`note` tells the user of a problem or an event. `trail_bytes_max` replaces the limit of each shard's trail."""
+    """`note` tells the user of a problem or an event. `trail_bytes_max` replaces the limit of each shard's trail.
+
+    `on_restorable` gets the Unix time of the latest state, once for each chain, as soon as that can be restored.
+    """
 
     def __init__(
         self,
@@ -82,6 +85,7 @@ class Follower:
         note: Callable[[str], None],
         schedule: Schedule,
         trail_bytes_max: int = 0,
+        on_restorable: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
         self._client = client
         self._kv = kv
@@ -89,6 +93,8 @@ class Follower:
         self._note = note
         self._schedule = schedule
         self._trail_bytes_max = trail_bytes_max
+        self._on_restorable = on_restorable
+        self._announced: bytes | None = None
         self._loop = asyncio.get_running_loop()
         self._clock = Clock(0)
         self._cluster_version = 0
@@ -280,6 +286,9 @@ class Follower:
         state = await self._client.record_cut(last.chain, coverage)
         if self._last is not None and self._last.chain == last.chain:  # else this follower has replaced it meanwhile
             _check_state(state)
+        if cut is not None and coverage != Coverage() and self._on_restorable and self._announced != cut.chain:
+            self._announced = cut.chain
+            await self._on_restorable(max(cut.made_ms, backups[-1].made_ms))
 
     # ---- full backups
 

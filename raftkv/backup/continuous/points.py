@@ -14,7 +14,7 @@ from raftkv.backup.catalog import Catalog
 from raftkv.backup.continuous.chains import Chain
 from raftkv.backup.continuous.increments import Header, has_reached
 from raftkv.backup.continuous.shelves import Shelf
-from raftkv.backup.errors import IncrementDamaged
+from raftkv.backup.errors import BackupError, IncrementDamaged
 from raftkv.backup.manifest import Manifest
 from raftkv.protocol.limits import ID_BYTES
 
@@ -89,19 +89,30 @@ async def _beginning_damage(chain: Chain) -> IncrementDamaged:
     return IncrementDamaged(chain.where(chain.numbers.start - 1), "is missing")
 
 
-async def find_periods(shelf: Shelf, catalog: Catalog) -> list[Period]:
-    """Return the period of each chain that has a numbered full backup, oldest first. Only headers are verified."""
+async def find_periods(
+    shelf: Shelf, catalog: Catalog, on_error: Callable[[Exception], None] | None = None
+) -> list[Period]:
+    """Return the period of each chain that has a numbered full backup, oldest first. Only headers are verified.
+
+    With `on_error`, a chain that can't be read is reported to that, and left out.
+    """
     periods = []
     for id in sorted({each.chain for each in catalog.numbered.values() if each.chain}):
-        bases = [each for each in catalog.numbered.values() if each.chain == id]
-        chain = await Chain.open(shelf, id)
-        if await chain.first_after(bases[0].positions) is None:
-            raise await _beginning_damage(chain)
-        cut = await chain.last_cut(None)
-        periods.append(
-            Period(id, bases[0].made_ms, max(bases[-1].made_ms, cut.made_ms if cut else 0), len(chain.numbers))
-        )
+        try:
+            periods.append(await _period(shelf, [each for each in catalog.numbered.values() if each.chain == id]))
+        except (BackupError, OSError) as error:
+            if on_error is None:
+                raise
+            on_error(error)
     return periods
+
+
+async def _period(shelf: Shelf, bases: list[Manifest]) -> Period:
+    chain = await Chain.open(shelf, bases[0].chain)
+    if await chain.first_after(bases[0].positions) is None:
+        raise await _beginning_damage(chain)
+    cut = await chain.last_cut(None)
+    return Period(chain.id, bases[0].made_ms, max(bases[-1].made_ms, cut.made_ms if cut else 0), len(chain.numbers))
 
 
 async def tied_to(shelf: Shelf, manifest: Manifest) -> Manifest:
