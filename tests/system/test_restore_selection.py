@@ -89,7 +89,7 @@ def test_db_confines_a_restore_to_one_database(ctl, redis, tmp_path):
         ("--only db/h --only db/p --into x", 2, "--into renames one"),
         ("--all --only db/", 2, "or --all"),
         ("--all --strip-prefix", 2, "exactly one --only"),
-        ("--db 2", 2, "--db need --only"),
+        ("--db 2", 1, "the cluster is not empty"),
         ("--all --db 0", 2, "also covers other databases"),
         ("--key db/host --users", 2, "--users is for a full restore"),
         ("--check --dry-run", 2, "either --check"),

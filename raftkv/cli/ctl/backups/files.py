@@ -90,10 +90,12 @@ def stream_descriptor(session: Session, call: Call, stream: TextIO | None, name:
     return stream.fileno()
 
 
-async def count_contents(contents: Contents, pairs: Iterator[tuple[int, Saved]] | None = None) -> tuple[int, int, int]:
+async def count_contents(
+    contents: Contents, pairs: Iterator[tuple[int, Saved]] | None = None, *, has_bar: bool = True
+) -> tuple[int, int, int]:
     """Read all or some `pairs` with their pages. Return the numbers of keys, of expiring keys, and of bytes."""
     keys = expiring = size_bytes = 0
-    with progress("Checking", len(contents.manifest.places), counted=False) as show:
+    with progress("Checking", len(contents.manifest.places), counted=False, wanted=has_bar) as show:
         for keys, (shard, pair) in enumerate(pairs or contents.pairs(), 1):
             expiring += bool(pair.left_ms)
             size_bytes += len(pair.key) + len(pair.value)

@@ -12,7 +12,9 @@ if TYPE_CHECKING:
     from raftkv.backup.preview import Change
 
 
-def _backup_line(backup: Mapping[str, Any]) -> list[str]:
+def _backup_line(backup: Mapping[str, Any] | str) -> list[str]:
+    if isinstance(backup, str):  # a period
+        return [backup]
     return [f"{backup['made']}  {size_text(backup['bytes']):>11}  {printable(backup['manifest'].encode())}"]
 
 

@@ -6,10 +6,13 @@ import re
 
 from raftkv.cli.ctl.backups.forms import CHANGES
 from raftkv.cli.interpreter.command_table import Flag, Option, Repeatable, parse_bytes, parse_count
+from raftkv.protocol.durations import parse_duration
 from raftkv.protocol.limits import SHARDS_MAX
 from raftkv.protocol.timestamps import parse_timestamp
 
 RATE_MIN = 64 << 10
+EVERY_S_MIN = 0.1
+EVERY_S_MAX = 60.0
 _RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,3})?) ?(?:([kmg])i?)?b?(?:/s)?", re.ASCII | re.IGNORECASE)
 _SHARDS = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9}))?")
 _UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
@@ -38,6 +41,13 @@ def parse_shards(text: str) -> frozenset[int]:
     return frozenset(shards)
 
 
+def parse_every(text: str) -> float:
+    """Convert the interval between cuts to seconds. Raises ValueError."""
+    if not EVERY_S_MIN <= (seconds := parse_duration(text)) <= EVERY_S_MAX:
+        raise ValueError(f"{text!r} is out of range: it must be between 100ms and 1m")
+    return seconds
+
+
 def _rate(default: str) -> Option[int]:
     return Option(
         ("--rate",),
@@ -51,7 +61,25 @@ def _rate(default: str) -> Option[int]:
 
 # ---- Backup
 
-KEEP = Option(("--keep",), "retention: keep only the last N backups in DIR", parse_count, "N", variable=False)
+KEEP = Option(
+    ("--keep",),
+    "retention: keep only the last N backups; with --follow, the last N days",
+    parse_count,
+    "N",
+    variable=False,
+)
+FOLLOW = Flag(("--follow",), "back up continuously until stopped, so that any second can be restored", variable=False)
+EVERY_S = 1.0
+"""The default of --every."""
+EVERY = Option(
+    ("--every",),
+    "with --follow: how often changes are stored, from 100ms to 1m",
+    parse_every,
+    "TIME",
+    f"{EVERY_S:g}s",
+    variable=False,
+)
+UNFOLLOW = Flag(("--unfollow",), "end the continuous backup, so that the shards stop recording changes", variable=False)
 BACKUP_BYTES_PER_S = 64 << 20
 """The default of --rate."""
 BACKUP_RATE = _rate(f"{BACKUP_BYTES_PER_S >> 20}M")
@@ -59,7 +87,7 @@ BACKUP_RATE = _rate(f"{BACKUP_BYTES_PER_S >> 20}M")
 # ---- Restore
 
 AT = Option(
-    ("--at",), "use the newest backup that is not later than this", parse_timestamp, "TIMESTAMP", variable=False
+    ("--at",), "use the newest saved state that is not later than this", parse_timestamp, "TIMESTAMP", variable=False
 )
 CHECK = Flag(("--check",), "only verify the backup and summarise its contents; needs no cluster", variable=False)
 DRY_RUN = Flag(
@@ -83,6 +111,15 @@ KEY = Repeatable(
     parse_bytes,
     "KEY",
     variable=False,
+    completes="keys",
+)
+EXCLUDE = Repeatable(
+    ("--exclude",),
+    "leave out the keys that begin with PREFIX; may be repeated",
+    parse_bytes,
+    "PREFIX",
+    variable=False,
+    if_empty="leave out all keys",
     completes="keys",
 )
 ALL = Flag(("--all",), "restore all keys into a cluster that is in use, using ordinary writes", variable=False)
