@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup.directory import Directory
+from raftkv.backup.sparse import WHOLE_BYTES
 from tests.buckets.backups import assert_whole, listed
 from tests.buckets.proxy import Request, error
 from tests.buckets.server import KEY, READ_ONLY, SECRET
@@ -23,6 +24,7 @@ from tests.compatibility.old_release import VERSION, old_environment
 from tests.compatibility.releases import switch, typed
 from tests.system.backup_commands import begin, ctl, interrupt, stored
 from tests.system.cluster import Cluster, running
+from tests.system.collection_data import collections, redis, write_collections
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.usefixtures("proxy")
@@ -92,6 +94,17 @@ def test_a_partial_restore_downloads_only_a_part(proxy, url, tmp_path):
         proxy.rule = Request.forward
         assert result(cluster, "restore", url, "--only", "7:")["keys"] == 100
         assert stored(cluster) == pairs
+
+
+@pytest.mark.release
+def test_a_partial_restore_downloads_the_pages_of_collections(url, tmp_path):
+    with running(Cluster(tmp_path / "kv", groups=1, replicas=1, controllers=1, shards=2, redis="plain")) as cluster:
+        with redis(cluster) as client:
+            write_collections(client)
+            client.ask("SET", "padding", random.Random(0).randbytes(2 * WHOLE_BYTES))
+        result(cluster, "backup", url)
+        result(cluster, "restore", url, "--only", "c:", "--into", "old:")
+        assert collections(cluster, "old:") == collections(cluster)
 
 
 def run_rclone_script(s3_server, cluster, directory, url, keep):
