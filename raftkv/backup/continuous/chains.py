@@ -92,18 +92,20 @@ class Chain:
         while low < high:
             middle = (low + high) // 2
             header = await self._readable_from(middle, high)
-            if header is not None and holds(header):
+            if header is None:
+                high = middle
+            elif holds(header):
                 found, low = header, header.number + 1
             else:
-                high = middle
+                high = header.number
         return found
 
     async def _readable_from(self, start: int, stop: int) -> Header | None:
-        distance = 1
-        while start + distance - 1 < stop:
+        """Return the header of `start`, or else of a later increment. This gets past a hole of any length."""
+        while start < stop:
             with suppress(IncrementDamaged):
-                return await self.header(start + distance - 1)
-            distance *= 2
+                return await self.header(start)
+            start = (start + stop + 1) // 2
         return None
 
     async def last_by(self, at_ms: int | None) -> Header | None:
