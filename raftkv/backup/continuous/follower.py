@@ -178,6 +178,8 @@ class Follower:
         """Continue after a stored increment, or with a new chain if that one is damaged."""
         try:
             self._last, _ = await chain.read(number)
+            if number == 1:
+                self._has_new_chain.set()
         except IncrementDamaged as damage:
             self._note(f"{damage.where} {damage.problem}, so a new chain begins")
             self._last = None
