@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 from msgspec.msgpack import encode
 
 from raftkv.machines.rows import (
+    KIND_OWNER,
     KIND_PAGE,
     KIND_RECEIPT,
     KIND_VALUE,
@@ -112,15 +113,18 @@ def read_trails(shards: Shards, collections: CollectionRows, rows: RowSource, re
 
 
 def named_rows(rows: RowSource, shard: Shard, position: int, trail_bytes_max: int) -> list[bytes]:
-    """Return the engine keys of the rows that so many bytes of the trail name."""
-    keys: list[bytes] = []
+    """Return the engine keys of the rows that so many bytes of the trail name, and of their pages' owner rows."""
+    keys: dict[bytes, None] = {}
     for item in items_from(rows, shard, position):
         if not item.startswith(CLEARED):
-            keys.append(shard.prefix + item)
+            keys[shard.prefix + item] = None
+        if item.startswith(KIND_PAGE):
+            owner, _, _ = split_page_suffix(item)
+            keys[shard.prefix + KIND_OWNER + owner] = None
         trail_bytes_max -= LENGTH_BYTES + len(item)
         if trail_bytes_max <= 0:
             break
-    return keys
+    return list(keys)
 
 
 def all_rows(
