@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import SessionCommand
-from raftkv.machines.commands.keys import STORE, Clear, DeleteSlice, KeyWrite, Retain
+from raftkv.machines.commands.keys import STORE, Clear, DeleteSlice, KeyWrite, Retain, TrailCommand
 from raftkv.machines.rows import TIME_KEY
 from raftkv.machines.shardkv.keys.keyspace import locate
 from raftkv.machines.shardkv.transactions.locks import prepared_key
@@ -84,8 +84,9 @@ def test_a_run_that_compares_uncertain_versions_is_reported():
 
 
 def test_the_replay_knows_the_keys_of_every_session_command():
+    known = KeyWrite | Clear | DeleteSlice | Retain | TrailCommand  # the last two change no key
     for kind in GROUP_COMMANDS.kinds.values():
-        assert not issubclass(kind, SessionCommand) or issubclass(kind, KeyWrite | Clear | DeleteSlice | Retain), kind
+        assert not issubclass(kind, SessionCommand) or issubclass(kind, known), kind
 
 
 @pytest.mark.parametrize("is_rule_applied", [False, True])

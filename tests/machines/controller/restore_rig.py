@@ -15,9 +15,9 @@ BACKUP = b"b" * 16
 class Restoring(Controllers):
     """Controllers that have begun restore 1, and are restarted after each command."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_version: int = 1) -> None:
         super().__init__()
-        self.machine.set_cluster_version(1)
+        self.machine.set_cluster_version(cluster_version)
         self.join(1, 2)
         self.tick(500)
         assert self.send(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]

@@ -63,6 +63,8 @@ def test_each_write_records_its_result_once() -> None:
         (write(op.OVERWRITE, b"n", b"x", None, b"2"), [(13, PUT, b"n", b"x", 0)]),
         (write(op.INCR_CAPPED, b"m", 1, 70, 50), [(14, PUT, b"m", b"1", 50)]),
         (write(op.RETAIN, b"m", 1_000, False), []),
+        (write(op.SET_TRAIL, bytes(16), 99), []),
+        (write(op.TRIM_TRAIL, bytes(16), 1), []),
     ):
         assert group.recorded(command, command) == expected, command
         assert group.recorded(command) == [], "a retry"

@@ -11,6 +11,7 @@ from raftkv.machines.shardkv.keys.clearing import FEW_KEYS_MAX
 from raftkv.machines.shardkv.keys.keyspace import locate
 from raftkv.machines.shardkv.machine import KvMachine
 from raftkv.machines.txids import make_txid
+from raftkv.protocol.cluster_versions import TRAILS_VERSION
 from raftkv.protocol.errors import Locked, NotRetained, TooLarge
 from raftkv.protocol.limits import NUMBER_MAX, RETAINED_PREFIXES_MAX
 from raftkv.protocol.replies.journals import NOT_KEPT, WAS_ABSENT, WAS_COLLECTION, WAS_EXPIRED, WAS_STRING
@@ -83,8 +84,11 @@ def vote(txid, *writes):
 
 def test_each_write_records_what_it_replaces_once():
     group = Retaining()
+    group.machine.set_cluster_version(TRAILS_VERSION)
     write, members, applied = group.write, encode_operations([[SET_ADD, b"m"]]), {op.RETAIN}
     for command, *expected in (
+        (write(op.SET_TRAIL, bytes(16), 99),),
+        (write(op.TRIM_TRAIL, bytes(16), 1),),
         (write(op.PUT, b"a", b"1", None), (PUT, b"a", WAS_ABSENT, 0, b"")),
         (write(op.PUT, b"a", b"x", 9),),
         (write(op.APPEND, b"a", b"2"), (PUT, b"a", WAS_STRING, 1, b"1")),

@@ -56,6 +56,8 @@ def test_only_the_keyspace_names_value_rows_or_advances_revisions() -> None:
     assert {module: names for module, names in found.items() if names} == {
         "machines/shardkv/shards.py": {"value_prefix", "KIND_VALUE"},  # defines the prefix
         "machines/shardkv/migration/imports.py": {"revision", "last_delete_revision"},  # arrive with the shard
+        "machines/shardkv/changes/trails.py": {"KIND_VALUE"},  # records the names of value rows
+        "machines/shardkv/changes/trail_reads.py": {"KIND_VALUE"},  # reads them for a continuous backup
         "sim/watch/oracle.py": {"value_prefix", "unpack_value"},  # only reads, to check watches independently
         "sim/salvage/images.py": {"value_prefix", "unpack_value"},  # likewise, for salvage
         "sim/queues/storage.py": {"value_prefix", "unpack_value"},  # likewise, for pages
@@ -111,8 +113,11 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
 
     for restore, is_complete in ((1, False), (2, True)):
         run([op.RESTORE_CLOSE, restore, 1, 5], [op.RESTORE_FILL, restore, [[b"r", b"v", 0], [b"s", b"v", 50]]])
-        run([op.RESTORE_OPEN, restore, is_complete])
+        run([op.RESTORE_ROWS, restore, 1, 5, 1, [[b"u", b"v", 0, 0]], [], []])
+        run([op.RESTORE_CLEAR, restore, 2, 0, b"u", None, 1, [0]], [op.RESTORE_OPEN, restore, is_complete])
     run(
+        client.command(op.SET_TRAIL, bytes(16), 9_999),
+        client.command(op.TRIM_TRAIL, bytes(16), 1),
         client.command(op.RETAIN, b"a", 1_000, False),
         client.command(op.PUT, b"a", b"1", None),
         client.command(op.APPEND, b"a", b"2"),
@@ -166,6 +171,7 @@ def test_only_the_keyspace_writes_value_rows(monkeypatch: pytest.MonkeyPatch) ->
         "purge",
         "clear",
         "fill",
+        "refill",
         "cancel_restore",
     )
     assert value_row_writers(monkeypatch) == {f"keys.keyspace.{change}" for change in changes} | WHOLE_SHARDS

@@ -1,0 +1,80 @@
+"""A cut is restored into a simulated cluster of another shape, although the restore is interrupted."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from raftkv.backup.clocks import Ttls, floor_of, read_clock
+from raftkv.backup.contents import Contents
+from raftkv.backup.continuous import increments
+from raftkv.backup.continuous.points import Point
+from raftkv.backup.continuous.replay import Replay
+from raftkv.backup.restoring import wait_until_open
+from raftkv.backup.throttle import Throttle
+from raftkv.client.collections import Collections
+from raftkv.machines.collections import operations as op
+from raftkv.machines.shardkv.keys import clearing
+from tests.acceptance.kv_rig import Rig
+from tests.backup.continuous.following import Following, outcome, pairs_in
+from tests.backup.simulated import Meddling, interrupt
+
+Source = tuple[Contents, Point, dict[bytes, Any]]
+
+
+async def change(place: Following, rng: random.Random) -> None:
+    for _ in range(8):
+        name, elements = b"%d" % rng.randrange(4), [rng.randbytes(400) for _ in range(20)]
+        operation = rng.choice([*[[op.LIST_PUSH, 0, *elements]] * 3, [op.LIST_POP, op.LEFT, 18], [op.DELETE]])
+        await Collections(place.kv).operate(b"list" + name, [operation])
+        await place.kv.put(b"string%d" % rng.randrange(20), rng.randbytes(4), ttl_s=rng.choice([None, 1000]))
+    if rng.random() < 0.4:
+        await place.kv.clear_shard(rng.randrange(2), rng.choice([b"list", b"string"]))
+
+
+@pytest.fixture(scope="module")
+def source() -> Source:
+    """The first full backup, the last cut, and the keys that a full backup has at that time."""
+    with pytest.MonkeyPatch.context() as patch, Rig(1, 0, shards=2) as rig:
+        patch.setattr(clearing, "FEW_KEYS_MAX", 0)
+        place, rng = Following(rig), random.Random(3)
+        place.do(change(place, rng))
+        place.start()
+        for _ in range(8):
+            place.do(change(place, rng))
+            rig.sleep(1.1)
+        place.do(Collections(place.kv).operate(b"queue", [[op.LIST_PUSH, 0, b"a"], [op.LIST_TAKE, 0, bytes(16)]]))
+        place.do(place.kv.put(b"expiring", b"v", ttl_s=100))
+        rig.sleep(1.1)
+        (base, point), merged = place.point(), place.restored()
+        place.do(place.back_up())
+        assert merged == pairs_in(place.backups[-1]) and merged[b"queue"] == [b"a"]
+    assert any(b"\x92\xc4\x04list" in content for content in place.shelf.files.values()), "no range was deleted"
+    return base, point, merged
+
+
+async def restore(target: Following, base: Contents, point: Point, throttle: Throttle) -> None:
+    clock = await read_clock(target.client)
+    replay = await Replay.begin(target.client, point.id, floor_of(point.manifest, clock.now_ms()))
+    await replay.load(base, None, throttle, lambda _: None)
+    await replay.apply(point, None, clock, throttle, lambda _: None)
+    await replay.finish(point, Ttls(lambda: 30_000), clock)
+    await wait_until_open(target.client)
+
+
+@pytest.mark.parametrize(("shards", "groups", "weight_max"), [(1, 1, 1 << 24), (3, 2, 1)])
+def test_a_restore_that_is_resumed_again_and_again_equals_its_source(
+    source: Source, shards: int, groups: int, weight_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(increments, "WEIGHT_MAX", weight_max)
+    base, point, expected = source
+    with Rig(1, 0, shards=shards, groups=groups) as rig:
+        target = Following(rig)
+        for _ in range(4 if weight_max == 1 else 1):
+            assert type(target.do(outcome(restore(target, base, point, Meddling(interrupt))))) is InterruptedError
+        target.do(restore(target, base, point, Throttle()))
+        assert 67 < target.do(target.kv.get(b"expiring")).ttl_s < 70
+        target.do(target.back_up())
+        assert pairs_in(target.backups[0]) == expected
