@@ -58,16 +58,14 @@ async def find_point(
     """Return the latest cut, or the latest by `at_ms`; None if the full backup `catalog.latest(at_ms)` is to be used.
 
     `is_resumed(id)` says whether the restore with a `Point.id` or `Manifest.id` is in progress. Its base is preferred
-    to a full backup that was made since it began.
+    to a full backup that was made since it began, even in a later chain.
     """
     latest = catalog.latest(at_ms)
-    if not latest.chain or is_resumed(latest.id):
-        return None
-    earlier = [
-        each for each in catalog.manifests.values() if each.chain == latest.chain and each.made_ms <= latest.made_ms
-    ]
+    earlier = [each for each in catalog.manifests.values() if each.chain and each.made_ms <= latest.made_ms]
     resumed = next((each for each in earlier if is_resumed(_replay_id(each))), None)
-    base, chain = resumed or latest, await Chain.open(shelf, latest.chain)
+    if not (base := resumed or latest).chain or is_resumed(latest.id):
+        return None
+    chain = await Chain.open(shelf, base.chain)
     cut = await chain.last_cut(at_ms)
     is_promised = base in catalog.numbered.values()
     if cut is None or not has_reached(cut.positions, base.positions) or (cut.made_ms < base.made_ms and not resumed):
