@@ -86,8 +86,8 @@ class Contents:
 
         They come with their shard, in the order of (shard, key), from `start` on. Raise StorageError.
         """
-        for shard, gid in enumerate(self.manifest.places):
-            if gid and shard >= start[0] and (shards is None or shard in shards):
+        for shard in sorted(self.shards if shards is None else shards):
+            if shard >= start[0] and shard in self.shards:
                 _, first_key = max((shard, prefix), start)
                 yield from self._pairs_of(shard, prefix, first_key)
 

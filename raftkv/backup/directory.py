@@ -25,7 +25,7 @@ from pathlib import Path
 
 from raftkv.backup.catalog import Catalog, data_files, may_be_manifest, stores_of
 from raftkv.backup.contents import Contents
-from raftkv.backup.errors import BackupError, FileDamaged, RestoreInProgress
+from raftkv.backup.errors import BackupError, BackupInProgress, FileDamaged, RestoreInProgress
 from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, Files, GroupFiles, Manifest, decode_manifest, mismatch
 from raftkv.backup.scratch import scratch_directory
 from raftkv.client.tasks import gather_ordered
@@ -116,7 +116,7 @@ class Directory:
             ) from None
         with self._lock_file(WRITING_LOCK, os.O_RDWR) as lock, self._lock_file(READING_LOCK, os.O_RDWR):
             if not _try_lock(lock, fcntl.LOCK_EX):
-                raise BackupError(f"another backup is being written into {self.path}: wait for it to finish")
+                raise BackupInProgress(f"another backup is being written into {self.path}: wait for it to finish")
             yield
 
     def stores(self) -> list[str]:

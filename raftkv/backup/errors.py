@@ -10,6 +10,10 @@ class BackupError(Exception):
     """str() is one line for people: what happened, where, what to do next."""
 
 
+class BackupInProgress(BackupError):
+    """Another backup is being written into the directory."""
+
+
 class RestoreInProgress(BackupError):
     """A restore is reading the directory or bucket, so nothing can be deleted from it for now."""
 

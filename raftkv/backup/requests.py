@@ -39,7 +39,7 @@ from raftkv.machines.commands.transactions import TxnDecide, TxnProbe
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shardkv.transactions.participants import NOT_HERE
-from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
+from raftkv.protocol.errors import Busy, ConnectFailed, OutcomeUnknown, RaftKVError
 from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.restores import Restore
 from raftkv.protocol.replies.status import StatusReply
@@ -57,6 +57,7 @@ ANSWER_SHARE = 0.8
 """For which share of a write barrier a leader may take to set or release it. The other groups wait meanwhile."""
 NUMBER_STEP_MAX = 1 << 24
 USERS_AT_ONCE = 64
+DIALS_AT_ONCE = 64
 
 
 class BackupClient(Controllers):
@@ -152,6 +153,16 @@ class BackupClient(Controllers):
         call = self._cluster.call("users")
         call.has_hashes = True
         await self._cluster.caller.ask(call, self._cluster.router.controllers_route, ListUsers(), lambda _: None)
+
+    async def check_secrecy(self) -> None:
+        """Raise TlsRequired if a replica that can be reached may not send the hashes of secrets to this client."""
+
+        async def check(address: str) -> None:
+            with suppress(ConnectFailed, Busy):
+                (await self._cluster.pool.get(address, timeout_s=self.answer_s)).check_secrecy()
+
+        addresses = [address for group in (await self.query()).groups.values() for address in group]
+        await gather_ordered(map(check, addresses), DIALS_AT_ONCE)
 
     async def add_users(self, users: Mapping[str, User]) -> tuple[int, tuple[str, ...]]:
         """Create those of the users that don't exist. Return their number, and the replicas that lack them so far."""

@@ -72,6 +72,9 @@ def test_all_times_use_the_shared_parsers() -> None:
         if setting.takes("@1801387800"):
             assert setting.outcome("Sun Jan 31 10:30:00 2027 +0100") == setting.outcome("@1801387800"), setting
             assert "YEAR-MONTH-DAY" in str(setting.outcome("01/02/2027")), setting
+        elif setting.usage.startswith("--every"):  # at most a minute
+            assert {setting.outcome(text) for text in ("0h1m0s", "PT1M", "0:01:00")} == {setting.parse("60")}, setting
+            assert "minutes or months" in str(setting.outcome("1M")), setting
         else:
             bare = setting.parse("1" if setting.usage.startswith("--days") else "86400")
             assert {setting.outcome(text) for text in ("24h0m0s", "P1D", "1 day, 0:00:00")} == {bare}, setting

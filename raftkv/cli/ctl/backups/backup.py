@@ -7,7 +7,8 @@ import os
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 from raftkv.backup.catalog import Catalog
@@ -16,7 +17,7 @@ from raftkv.backup.continuous.points import tied_to
 from raftkv.backup.continuous.retention import backups_to_keep
 from raftkv.backup.continuous.shelves import BucketShelf, DirectoryShelf, Shelf
 from raftkv.backup.directory import Advance, Directory
-from raftkv.backup.errors import BackupError, RestoreInProgress
+from raftkv.backup.errors import BackupError, BackupInProgress, RestoreInProgress
 from raftkv.backup.fetching import Fetcher
 from raftkv.backup.instant import Instant, take
 from raftkv.backup.manifest import Manifest
@@ -91,7 +92,8 @@ class Destination(ABC):
     async def catalog(self) -> Catalog: ...
 
     @abstractmethod
-    async def check_writable(self) -> None: ...
+    async def check_writable(self) -> None:
+        """Create the place if need be, and raise an error unless backups can be written there."""
 
     @abstractmethod
     async def back_up(self, advise: Advise) -> Done:
@@ -144,8 +146,12 @@ class _ToDirectory(Destination):
         return self._directory.catalog()
 
     async def check_writable(self) -> None:
-        with self._directory.writing():
+        with suppress(BackupInProgress), self._directory.writing():
             pass
+        try:
+            TemporaryFile(dir=self._directory.path).close()
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(self._directory.path)) from None
 
     async def back_up(self, advise: Advise) -> Done:
         directory = self._directory
@@ -174,21 +180,20 @@ class _ToBucket(Destination):
         super().__init__(session, call, client, BucketShelf(bucket.objects))
         self._bucket = bucket
 
-    def _writer(self) -> Bucket:
-        """Each lease needs a new ID, so that a delayed request of an earlier one can't affect it."""
-        from raftkv.backup.bucket import Bucket
-
-        return Bucket(self._bucket.objects)
-
     async def catalog(self) -> Catalog:
         return await self._bucket.read_catalog()
 
     async def check_writable(self) -> None:
-        async with self._writer().writing():
-            pass
+        from raftkv.backup.ledger import Holder
+
+        holder = Holder(self._bucket.objects, is_writer=False)  # a writer would have to wait for another backup
+        async with holder.holding():
+            await holder.check_conditions()
 
     async def back_up(self, advise: Advise) -> Done:
-        bucket = self._writer()
+        from raftkv.backup.bucket import Bucket
+
+        bucket = Bucket(self._bucket.objects)  # a new lease, which no delayed request of the last backup can affect
         async with bucket.writing():
             async with take(self._client, bucket.stores()) as instant:
                 instant = await self._next_in(bucket.catalog, instant)

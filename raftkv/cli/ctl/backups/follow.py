@@ -48,7 +48,9 @@ async def _follow(session: Session, call: Call, emit: Emit) -> None:
             session.on_interrupt() as advice,
         ):
             destination = await open_destination(session, call, client)
-            check_trails_version(await client.standing())
+            check_trails_version(standing := await client.standing())
+            if standing.auth.users_num:
+                await client.check_secrecy()
             (await destination.catalog()).check_cluster((await client.cluster_id()).hex())
             await destination.check_writable()
             place, schedule = _Place(session, call, destination, emit), Schedule(call.get(EVERY, EVERY_S))
