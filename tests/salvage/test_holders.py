@@ -10,6 +10,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Salvaged
 from raftkv.machines.rows import KIND_VALUE
 from tests import wire as op
+from tests.machines.support import Client
 from tests.salvage.directories import (
     LOST_MS,
     A,
@@ -144,3 +145,10 @@ def test_the_last_group_to_leave_is_not_called_lost():
         salvage(left)
     with pytest.raises(BackupError, match="declared group 1 lost; this replica has deleted its data"):
         salvage(Log(1).then(FIRST, lossy(config(2, 2, 2), [1], [0, 1])))
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+def test_a_salvaged_backup_belongs_to_no_chain(compacted: bool) -> None:
+    trails = [Client(9, timestamp_ms=LOST_MS).command(op.SET_TRAIL, bytes(16), 999, shard=shard) for shard in (0, 1)]
+    findings = salvage(Log(1, cluster_version=6).then(FIRST, *trails, put(B, b"v")), compacted=compacted)
+    assert (pairs(findings), findings.manifest.chain, findings.manifest.positions) == ({B: b"v"}, b"", ())
