@@ -150,6 +150,26 @@ groups:
           summary: "the cluster has never been backed up"
           action: "Schedule a nightly raftkv-ctl backup"
 
+      - alert: RaftKVContinuousBackupBehind
+        expr: >-
+          max(raftkv_continuous_backup_lag_seconds unless on (instance) raftkv_ready == 0
+          unless on (instance) (raftkv_continuous_backup_live == 1 and raftkv_continuous_backup_latest_timestamp_seconds == 0)) > 300
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "the continuous backup lacks the writes of the last {{ $value | humanizeDuration }}"
+          action: "Start the follower, raftkv-ctl backup PLACE --follow, or read its log if it is running. To end the continuous backup, run raftkv-ctl backup --unfollow"
+
+      - alert: RaftKVContinuousBackupIncomplete
+        expr: >-
+          max((raftkv_continuous_backup_lag_seconds unless on (instance) raftkv_ready == 0)
+          and on (instance) (raftkv_continuous_backup_live == 1 and raftkv_continuous_backup_latest_timestamp_seconds == 0)) > 300
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "the continuous backup began {{ $value | humanizeDuration }} ago, but its first full backup isn't complete yet"
+          action: "Wait for the full backup, unless the follower's log shows an error"
+
       # The remaining alerts are for clusters of nodes. Only the controllers' leader exports the cluster-wide metrics.
       - alert: RaftKVNodeSilent
         expr: max(sum by (instance) (raftkv_nodes{state=~"silent|dead"})) > 0

@@ -76,8 +76,8 @@ def unformed_status(role: str) -> ControllerStatus | CoordinatorStatus | ShardKv
     """Return the role's part of the status, for an empty state machine."""
     if role == "controller":
         return {
-            "config_num": 0, "map_time_ms": 0, "shards": [], "backup_age_ms": None, "restoring": False,
-            "coordinators": [], "bypassed": [],
+            "config_num": 0, "map_time_ms": 0, "shards": [], "backup_age_ms": None, "continuous_backup": None,
+            "restoring": False, "coordinators": [], "bypassed": [],
         }  # fmt: skip
     if role == "coordinator":
         return {

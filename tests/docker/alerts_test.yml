@@ -181,6 +181,55 @@ tests:
       - {eval_time: 20m, alertname: RaftKVBackupTooOld}
 
   - interval: 1m
+    name: a follower stops, and the continuous backup is then ended, which a partitioned controller misses
+    input_series:
+      - {series: 'raftkv_continuous_backup_lag_seconds{instance="controller-0:9000"}', values: 0+60x10 -1x9}
+      - {series: 'raftkv_continuous_backup_live{instance="controller-0:9000"}', values: 1 0x19}
+      - {series: 'raftkv_continuous_backup_latest_timestamp_seconds{instance="controller-0:9000"}', values: 1800000000x10 0x9}
+      - {series: 'raftkv_ready{instance="controller-0:9000"}', values: 1x20}
+      - {series: 'raftkv_continuous_backup_lag_seconds{instance="controller-1:9000"}', values: 0+60x10 600x9}
+      - {series: 'raftkv_continuous_backup_live{instance="controller-1:9000"}', values: 1 0x19}
+      - {series: 'raftkv_continuous_backup_latest_timestamp_seconds{instance="controller-1:9000"}', values: 1800000000x20}
+      - {series: 'raftkv_ready{instance="controller-1:9000"}', values: 1x10 0x9}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RaftKVContinuousBackupBehind}
+      - eval_time: 6m
+        alertname: RaftKVContinuousBackupBehind
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the continuous backup lacks the writes of the last 6m 0s"
+              action: "Start the follower, raftkv-ctl backup PLACE --follow, or read its log if it is running. To end the continuous backup, run raftkv-ctl backup --unfollow"
+      - {eval_time: 6m, alertname: RaftKVContinuousBackupIncomplete}
+      - {eval_time: 12m, alertname: RaftKVContinuousBackupBehind}
+
+  - interval: 1m
+    name: the first full backup is slow, and then its follower stops
+    input_series:
+      - {series: 'raftkv_continuous_backup_lag_seconds{instance="controller-0:9000"}', values: 0+60x20}
+      - {series: 'raftkv_continuous_backup_live{instance="controller-0:9000"}', values: 1x10 0x9}
+      - {series: 'raftkv_continuous_backup_latest_timestamp_seconds{instance="controller-0:9000"}', values: 0x20}
+      - {series: 'raftkv_ready{instance="controller-0:9000"}', values: 1x20}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RaftKVContinuousBackupIncomplete}
+      - eval_time: 6m
+        alertname: RaftKVContinuousBackupIncomplete
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the continuous backup began 6m 0s ago, but its first full backup isn't complete yet"
+              action: "Wait for the full backup, unless the follower's log shows an error"
+      - {eval_time: 6m, alertname: RaftKVContinuousBackupBehind}
+      - eval_time: 12m
+        alertname: RaftKVContinuousBackupBehind
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "the continuous backup lacks the writes of the last 12m 0s"
+              action: "Start the follower, raftkv-ctl backup PLACE --follow, or read its log if it is running. To end the continuous backup, run raftkv-ctl backup --unfollow"
+      - {eval_time: 12m, alertname: RaftKVContinuousBackupIncomplete}
+
+  - interval: 1m
     name: a certificate with 30 days and 10 minutes left, beside a daemon without TLS
     input_series:
       - {series: 'raftkv_tls_certificate_expiry_timestamp_seconds{instance="a:9000"}', values: 2592600x30}

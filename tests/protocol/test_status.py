@@ -10,6 +10,7 @@ from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
 
+from raftkv.backup.requests import BackupClient
 from raftkv.client.admin.status import poll_status, responding
 from raftkv.daemons.monitoring.status import PUBLIC_STATUS
 from raftkv.protocol.cluster_versions import PRESENT
@@ -48,7 +49,7 @@ def check(value: Any, kind: Any, seen: set[tuple[str, str]]) -> None:
 
 @pytest.mark.long
 def test_replies_of_all_roles_match_their_types() -> None:
-    """A blocked transaction, a migration and a replacement produce every nested record."""
+    """A continuous backup, a blocked transaction, a migration and a replacement produce every nested record."""
     seen: set[tuple[str, str]] = set()
     with TxnRig() as rig:
         clerk, client = rig.clerk(), TxnClient(rig)
@@ -62,12 +63,17 @@ def test_replies_of_all_roles_match_their_types() -> None:
 
             rig.wait_until(have_occurred, f"replies with {fields}", within_s=10)
 
+        async def begin_chain() -> None:
+            async with BackupClient(list(rig.cluster.groups[0].addresses.values()), rng=client.rng) as backups:
+                await backups.begin_chain(None)
+
         stopped, running = rig.cluster.serving_groups
         writes = rig.part(dict.fromkeys(rig.keys(), b"v"))
         rig.wait_until(
             lambda: rig.cluster_version_of(running) == rig.cluster_version_of(stopped) == PRESENT.highest,
             "cluster version",
         )
+        clerk.do(begin_chain())
         for process in stopped.processes:
             rig.crash(process)
         client.clerk.spawn(client.commit(client.txid(), writes))

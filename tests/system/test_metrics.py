@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.monitoring.metrics.table import HISTOGRAM, METRICS, PROCESS_METRICS
 from raftkv.machines.collections import operations as op
-from tests.cli.clusters import run
+from tests.cli.clusters import BIN, clean_environment, run
 from tests.nobody import NOBODY
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
@@ -135,6 +136,36 @@ def test_a_move_is_measured_where_the_shard_arrives(cluster: Cluster) -> None:
     assert total([target], "raftkv_migration_bytes_total") > 100
     wait_until(lambda: total([target], "raftkv_migrations") == total([target], "raftkv_shards_importing") == 0)
     assert total(cluster.controllers, "raftkv_controller_config_num") == 2
+
+
+@pytest.mark.release
+def test_continuous_backup_is_measured_until_it_is_ended(cluster: Cluster, tmp_path: Path) -> None:
+    def gauges() -> list[float]:
+        names = ("lag_seconds", "live", "oldest_timestamp_seconds", "latest_timestamp_seconds")
+        return [total(cluster.controllers, f"raftkv_continuous_backup_{name}") for name in names]
+
+    ctl, group = (
+        ("raftkv-ctl", "--controllers", ",".join(each.address for each in cluster.controllers)),
+        cluster.groups[2],
+    )
+    assert (gauges(), total(group, "raftkv_trail_bytes")) == ([-1, 0, 0, 0], 0)
+    with subprocess.Popen(
+        [BIN / ctl[0], *ctl[1:], "backup", tmp_path, "--follow"], env=clean_environment()
+    ) as follower:
+        try:
+            wait_until(lambda: gauges()[-1] > 0)
+        finally:
+            follower.terminate()
+    lag_s, _, oldest_s, latest_s = gauges()
+    shown = json.loads(run(*ctl, "status", "-o", "json").out)["continuous_backup"]
+    assert [datetime.fromisoformat(shown[name]).timestamp() for name in ("oldest", "latest")] == [oldest_s, latest_s]
+    assert 0 <= lag_s <= shown["lag_s"]
+    key = cluster.key_of(2, "trail")
+    with cluster.client() as client:
+        client.put(key, bytes(1000))
+    assert len(key) < total(group, "raftkv_trail_bytes") < len(key) + 10
+    assert run(*ctl, "backup", "--unfollow").code == 0
+    assert (gauges(), total(group, "raftkv_trail_bytes")) == ([-1, 0, 0, 0], 0)
 
 
 @pytest.mark.release

@@ -34,7 +34,7 @@ from raftkv.protocol.cluster_versions import SECURE_VERSION
 from raftkv.protocol.errors import BadRequest, Busy, NoSuchGroup, RaftKVError
 from raftkv.protocol.node_records import SHARDKV
 from raftkv.protocol.replies.losses import encode_losses
-from raftkv.protocol.replies.status import ControllerStatus
+from raftkv.protocol.replies.status import ContinuousBackupStatus, ControllerStatus
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, Upgrade, UsersRequest
 from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.protocol.requests.nodes import NodesRequest
@@ -114,10 +114,22 @@ class ControllerRole:
             "map_time_ms": self.machine.cluster_time_ms,
             "shards": [],
             "backup_age_ms": self.machine.backup_age_ms,
+            "continuous_backup": self._continuous_backup(),
             "restoring": self.machine.restore.is_on,
             "coordinators": [(gid, list(addresses)) for gid, addresses in self.machine.coordinators.items()],
             "groups": [(gid, list(addresses)) for gid, addresses in groups.items()],
             "bypassed": [(gid, list(joined), list(own)) for gid, joined, own in self._join_addresses.bypassed],
+        }
+
+    def _continuous_backup(self) -> ContinuousBackupStatus | None:
+        book, now_ms = self.machine.follower, self.machine.cluster_time_ms
+        if (lag_ms := book.lag_ms(now_ms)) is None:
+            return None
+        return {
+            "lag_ms": lag_ms,
+            "is_live": book.is_live(now_ms),
+            "oldest_unix_ms": book.coverage.oldest_unix_ms,
+            "latest_unix_ms": book.coverage.latest_unix_ms,
         }
 
     # ---- events of the replica

@@ -80,10 +80,22 @@ class RoleStatus(TypedDict):
     shards: list[tuple[int, str]]  # (shard, state); empty except in a shardkv group
 
 
+class ContinuousBackupStatus(TypedDict):
+    """What the follower of the continuous backup has reported last."""
+
+    lag_ms: (
+        int  # the age of the latest cut that can be restored; without one, the time since the follower first started
+    )
+    is_live: bool  # whether the follower still reports
+    oldest_unix_ms: int  # the first time that can be restored; 0 until the first full backup is complete
+    latest_unix_ms: int  # the last one, likewise
+
+
 class ControllerStatus(RoleStatus, total=False):
     """The controller role's part of the reply."""
 
     backup_age_ms: int | None
+    continuous_backup: ContinuousBackupStatus | None  # 0.6.0 doesn't report it
     restoring: bool
     coordinators: list[tuple[int, list[str]]]  # (gid, addresses)
     groups: list[tuple[int, list[str]]]  # (gid, addresses) in the latest configuration that it has applied

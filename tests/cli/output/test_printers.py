@@ -218,6 +218,7 @@ def test_unhealthy_status_exits_with_5_and_lists_the_problems() -> None:
         "shards": [],
         "migrations": [],
         "migration_progress": None,
+        "continuous_backup": None,
         "notices": [],
         "warnings": [],
     }

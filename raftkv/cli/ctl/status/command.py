@@ -20,6 +20,7 @@ from raftkv.cli.ctl.status.notices import (
     certificates_of,
     client_certificate,
     cluster_versions_of,
+    continuous_backup_of,
     disks_of,
     hazards_of,
     note_backups,
@@ -68,6 +69,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     """
     problems: list[str] = []
     notices: list[str] = []
+    warnings: list[str] = []
     poller = Poller(client.status_of, min(timeout_s, STATUS_TIMEOUT_S))
     outdated: set[str] = set()
     poll = partial(_poll, poller, problems, outdated)
@@ -88,6 +90,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     replicas = replicas_in("controller", None, controllers, answers)
     views = {Group("controller", "controller", 0, tuple(controllers)): view_of(None, controllers, answers)}
     note_backups(answers, problems, notices)
+    continuous_backup = continuous_backup_of(answers, notices, warnings)
     coordinators = coordinators_of(answers)
     bypassed = {gid: (at, own) for each in responding(answers).values() for gid, at, own in each.get("bypassed", ())}
     shards: list[ShardHealth] = []
@@ -128,7 +131,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         views[group] = view_of(None, group.addresses, coordinator_answers)
     expiring = certificates_of(answers)
     placement = {each: voters_of(each, view) for each, view in views.items()}
-    warnings = expiring + redundancy_warnings(placement, shard_map) + retention_of(leaders.values())
+    warnings += expiring + redundancy_warnings(placement, shard_map) + retention_of(leaders.values())
     warnings += hazards_of(answers)
     warnings += [
         f"group {gid} joined with {', '.join(joined)}, but responds only at its own addresses; unless those it joined "
@@ -147,7 +150,9 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         await _note_nodes(client, problems, notices, warnings)
         lines += [SEE_NODES] if problems else []
     number = shard_map.num if shard_map else None
-    return ClusterHealth(number, replicas, shards, moves, problems, notices + lines, mode, warnings)
+    return ClusterHealth(
+        number, replicas, shards, moves, problems, notices + lines, mode, warnings, continuous_backup=continuous_backup
+    )
 
 
 def _only_wait_for_upgrade(answers: dict[str, StatusReply | None]) -> bool:
@@ -274,8 +279,8 @@ STATUS = Command(
     options=(STRICT,),
     details=(
         "Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.\n"
-        "Warns if losing one replica, host or zone would cost a group its quorum, if no group has joined, and if\n"
-        "a certificate expires soon."
+        "Warns if losing one replica, host or zone would cost a group its quorum, if no group has joined, if a\n"
+        "certificate expires soon, and if the continuous backup is more than five minutes behind."
     ),
     examples=("Status", "Status --strict", "Status -o json"),
     forms=HEALTH,

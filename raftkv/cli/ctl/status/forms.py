@@ -14,6 +14,8 @@ from raftkv.cli.ctl.terminal_wording import terminal_lines
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import Forms, ranges, table
 from raftkv.machines.placement import zone_names
+from raftkv.protocol.replies.status import ContinuousBackupStatus
+from raftkv.protocol.timestamps import format_exact
 
 _TERMINAL_STATES = {"unformed": "non-member", "precandidate": "candidate", "learner": "non-voter", "refuses": "denied"}
 _TERMINAL_PHASES = {
@@ -157,7 +159,16 @@ def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
             for move in result.moves
         ],
         "migration_progress": _progress_object(coming) if (coming := in_flight(result.moves)) else None,
+        "continuous_backup": _backup_object(result.continuous_backup) if result.continuous_backup else None,
     }
+
+
+def _backup_object(backup: ContinuousBackupStatus) -> Mapping[str, Any]:
+    oldest, latest = (
+        format_exact(1000 * unix_ms) if unix_ms else None
+        for unix_ms in (backup["oldest_unix_ms"], backup["latest_unix_ms"])
+    )
+    return {"oldest": oldest, "latest": latest, "lag_s": backup["lag_ms"] / 1000, "live": backup["is_live"]}
 
 
 def _progress_object(moves: Sequence[MoveHealth]) -> Mapping[str, Any]:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.results import Outcome
 from raftkv.protocol.group_ids import GroupId
+from raftkv.protocol.replies.status import ContinuousBackupStatus
 
 
 class ReplicaHealth(Struct, frozen=True):
@@ -80,6 +81,7 @@ class ClusterHealth(Outcome, frozen=True):
     warnings: Sequence[str] = ()
     """Risks to a cluster that works now. Those about certificates are in `notices` too, where scripts expect them."""
     is_strict: bool = False
+    continuous_backup: ContinuousBackupStatus | None = None
 
     @property
     def exit_code(self) -> ExitCode:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftkv.cli.ctl.status.shard_health import RESTORING
 from raftkv.client.admin.status import UNFORMED, Answers, leader_of, responding
@@ -13,10 +13,18 @@ from raftkv.machines.placement import host_of
 from raftkv.protocol.cluster_versions import FLOOR
 from raftkv.protocol.replies.nodes import STOPS_AT_SECURE_VERSION, by_hazard
 from raftkv.protocol.security.certificates import Expiry, expiry_of
+from raftkv.protocol.timestamps import format_exact
 
 if TYPE_CHECKING:
-    from raftkv.protocol.replies.status import StatusReply
+    from raftkv.protocol.replies.status import ContinuousBackupStatus, StatusReply
     from raftkv.protocol.security.pem_files import PemSource
+
+BACKUP_LAG_MS_MAX: Final = 300_000
+"""compose/alerts.yml has the same limit."""
+NO_FOLLOWER: Final = (
+    "no follower is reporting: start `raftkv-ctl Backup PLACE --follow`, or end the continuous backup with "
+    "`raftkv-ctl Backup --unfollow`"
+)
 
 
 def authentication_of(answers: Answers) -> tuple[str, list[str]]:
@@ -51,8 +59,34 @@ def note_backups(answers: Answers, problems: list[str], notices: list[str]) -> N
     if leader.get("restoring"):
         problems.append(RESTORING)
     if (age_ms := leader.get("backup_age_ms")) is not None:
-        hours, minutes = divmod(age_ms // 60_000, 60)
-        notices.append(f"the last backup is {hours} h {minutes} min old")
+        notices.append(f"the last backup is {_age_text(age_ms)} old")
+
+
+def continuous_backup_of(answers: Answers, notices: list[str], warnings: list[str]) -> ContinuousBackupStatus | None:
+    """Return the state of the continuous backup from the controllers' `answers`, and report it.
+
+    A stale backup is never a problem: the cluster works, and procedures that wait for its health must go on.
+    """
+    leader = leader_of(answers)
+    backup = None if leader is None else leader.get("continuous_backup")
+    if backup is None:
+        return None
+    if backup["latest_unix_ms"]:
+        oldest, latest = (format_exact(1000 * each) for each in (backup["oldest_unix_ms"], backup["latest_unix_ms"]))
+        notices.append(f"the continuous backup can restore times from {oldest} to {latest}")
+        state, cause = f"is {_age_text(backup['lag_ms'])} behind", "the follower's log says why"
+    else:
+        notices.append("the continuous backup can't be restored until its first full backup is complete")
+        state = f"began {_age_text(backup['lag_ms'])} ago, but its first full backup isn't complete yet"
+        cause = "wait for it, unless the follower's log shows an error"
+    if backup["lag_ms"] > BACKUP_LAG_MS_MAX:
+        warnings.append(f"the continuous backup {state}; {cause if backup['is_live'] else NO_FOLLOWER}")
+    return backup
+
+
+def _age_text(age_ms: int) -> str:
+    hours, minutes = divmod(age_ms // 60_000, 60)
+    return f"{hours} h {minutes} min"
 
 
 def certificates_of(answers: Answers) -> list[str]:

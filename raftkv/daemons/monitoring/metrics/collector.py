@@ -190,13 +190,7 @@ class DaemonCollector:
     def _role(self) -> dict[str, Any]:
         role, machine = self._daemon.role, self._daemon.machine
         if isinstance(machine, ShardMapMachine):
-            owners, groups = (machine.latest.owners, machine.latest.groups) if machine.latest is not None else ((), {})
-            return {
-                "raftkv_controller_config_num": machine.config_num,
-                "raftkv_backup_age_seconds": -1 if machine.backup_age_ms is None else machine.backup_age_ms / 1000,
-                "raftkv_controller_shards": {(str(gid),): owners.count(gid) for gid in groups},
-                "raftkv_sessions": machine.sessions_in_memory,
-            } | (_reconciler(role) if isinstance(role, ControllerRole) else {})
+            return _controller(machine) | (_reconciler(role) if isinstance(role, ControllerRole) else {})
         if isinstance(machine, KvMachine):
             gateway = self._daemon.gateway
             return _shardkv(self._daemon, machine) | {
@@ -209,6 +203,22 @@ class DaemonCollector:
 def _identity(options: DaemonOptions, *, is_ready: bool) -> dict[str, Any]:
     build = (__version__, options.role, str(options.gid), str(options.replica))
     return {"raftkv_build_info": {build: 1}, "raftkv_ready": is_ready}
+
+
+def _controller(machine: ShardMapMachine) -> dict[str, Any]:
+    owners, groups = (machine.latest.owners, machine.latest.groups) if machine.latest is not None else ((), {})
+    follower = machine.follower
+    lag_ms = follower.lag_ms(machine.cluster_time_ms)
+    return {
+        "raftkv_controller_config_num": machine.config_num,
+        "raftkv_backup_age_seconds": -1 if machine.backup_age_ms is None else machine.backup_age_ms / 1000,
+        "raftkv_continuous_backup_lag_seconds": -1 if lag_ms is None else lag_ms / 1000,
+        "raftkv_continuous_backup_live": follower.is_live(machine.cluster_time_ms),
+        "raftkv_continuous_backup_oldest_timestamp_seconds": follower.coverage.oldest_unix_ms / 1000,
+        "raftkv_continuous_backup_latest_timestamp_seconds": follower.coverage.latest_unix_ms / 1000,
+        "raftkv_controller_shards": {(str(gid),): owners.count(gid) for gid in groups},
+        "raftkv_sessions": machine.sessions_in_memory,
+    }
 
 
 def _reconciler(role: ControllerRole) -> dict[str, Any]:
@@ -247,6 +257,7 @@ def _shardkv(daemon: Daemon, machine: KvMachine) -> dict[str, Any]:
         "raftkv_shards_frozen": sum(
             map(states.count, (ShardState.EXPORTING, ShardState.DRAINED, ShardState.RESTORING))
         ),
+        "raftkv_trail_bytes": sum(shard.trail.end - shard.trail.floor for shard in machine.shards.here.values()),
         "raftkv_migrations": len(moves),
         "raftkv_migrations_waiting": sum(move["waits_for"] is not None for move in moves),
         "raftkv_migration_age_seconds": max((move["age_s"] for move in moves), default=0),

@@ -110,6 +110,27 @@ METRICS = (
         "raftkv_backup_age_seconds", GAUGE, "Age of the last complete backup in cluster time; -1 if there is none.",
         roles=("controller",),
     ),
+    Metric(
+        "raftkv_continuous_backup_lag_seconds", GAUGE,
+        "Age of the latest time that the continuous backup can restore, or of that backup until its first full backup "
+        "is complete; -1 if there is no continuous backup.",
+        roles=("controller",),
+    ),
+    Metric(
+        "raftkv_continuous_backup_live", GAUGE,
+        "1 if the continuous backup's follower has reported within 30 s, otherwise 0.",
+        roles=("controller",),
+    ),
+    Metric(
+        "raftkv_continuous_backup_oldest_timestamp_seconds", GAUGE,
+        "Earliest Unix time that the continuous backup can restore; 0 if there is none.",
+        roles=("controller",),
+    ),
+    Metric(
+        "raftkv_continuous_backup_latest_timestamp_seconds", GAUGE,
+        "Latest Unix time that the continuous backup can restore; 0 if there is none.",
+        roles=("controller",),
+    ),
     Metric("raftkv_controller_config_num", GAUGE, "Latest configuration number.", roles=("controller",)),
     Metric(
         "raftkv_controller_shards", GAUGE, "Shards assigned to each group in the latest configuration.", ("group",),
@@ -123,6 +144,11 @@ METRICS = (
     Metric("raftkv_shards_importing", GAUGE, "Shards being copied from another group.", roles=("shardkv",)),
     Metric(
         "raftkv_shards_frozen", GAUGE, "Shards stored but not served, during a migration or restore.",
+        roles=("shardkv",),
+    ),
+    Metric(
+        "raftkv_trail_bytes", GAUGE,
+        "Size of the shards' trails, which name the changed rows until the continuous backup has stored them.",
         roles=("shardkv",),
     ),
     Metric(
