@@ -9,6 +9,7 @@
 # The groups are joined automatically when the cluster is new; set RAFTKV_BOOTSTRAP=none to join them yourself.
 # RAFTKV_IMAGE sets the image name. With RAFTKV_LOG_FORMAT=json the daemons log one JSON object per line.
 # `docker-compose --profile http up` adds the HTTP gateway at https://127.0.0.1:7080; RAFTKV_HTTP_PORT sets that port.
+# `docker-compose --profile backup up` adds a continuous backup; docs/operating/containers.md lists its variables.
 
 x-controllers: &controllers controller-0:8000,controller-1:8000,controller-2:8000
 x-log-format: &log-format ${RAFTKV_LOG_FORMAT:-text}
@@ -67,6 +68,9 @@ x-client-settings: &client-settings
   RAFTKV_TLS_CA: /client/ca.pem
   RAFTKV_USER: admin
   RAFTKV_PASSWORD_FILE: /client/admin.secret
+
+x-backup-place: &backup-place ${RAFTKV_BACKUP_PLACE:-/backups/kv}
+x-backups: &backups ${RAFTKV_BACKUP_DIR:-backups}:/backups
 
 # A client container has no data and needs no graceful shutdown: it only waits for `docker exec`.
 x-client: &client
@@ -278,10 +282,65 @@ services:
     depends_on:
       bootstrap: {condition: service_completed_successfully}
 
+  # Creates the follower's user, which may only make backups, and its directory.
+  secure-follower:
+    <<: *job
+    profiles: [backup]
+    container_name: secure-follower
+    user: root
+    environment:
+      <<: *client-settings
+      RAFTKV_TIMEOUT: 60
+      PLACE: *backup-place
+    volumes: ["secure-client:/client:ro", "secure-follower:/follower", *backups]
+    command:
+      - |
+        case $$PLACE in
+        s3://*) ;;
+        /backups/?*) install -d -o raftkv -g raftkv -m 700 "$$PLACE" ;;
+        *) echo "RAFTKV_BACKUP_PLACE is $$PLACE, but must be s3://BUCKET/PREFIX or /backups/NAME" >&2; exit 2 ;;
+        esac
+        is_refused() { raftkv-ctl --user follower --password-file /follower/follower.secret auth >/dev/null; [ $$? = 1 ]; }
+        cp /client/ca.pem /follower
+        if [ ! -s /follower/follower.secret ] || is_refused; then
+            umask 077
+            raftkv-ctl secret follower >/follower/new.secret
+            raftkv-ctl allow follower backup
+            mv /follower/new.secret /follower/follower.secret
+        fi
+        chown -R raftkv: /follower
+    depends_on:
+      bootstrap: {condition: service_completed_successfully}
+
+  follower:
+    <<: *image
+    profiles: [backup]
+    container_name: follower
+    restart: unless-stopped
+    command: [ctl, backup, *backup-place, --follow, --keep, "${RAFTKV_BACKUP_DAYS:-7}"]
+    env_file: ${RAFTKV_BACKUP_ENV_FILE:-.env}  # Compose requires a file that exists
+    environment:
+      RAFTKV_CONTROLLERS: *controllers
+      RAFTKV_TLS_CA: /follower/ca.pem
+      RAFTKV_USER: follower
+      RAFTKV_PASSWORD_FILE: /follower/follower.secret
+      TMPDIR: /data
+    healthcheck: {disable: true}
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    tmpfs: /data
+    volumes: ["secure-follower:/follower:ro", *backups]
+    networks: [default, backup]
+    depends_on:
+      secure-follower: {condition: service_completed_successfully}
+
 volumes:
+  backups:
   secure-ca:
   secure-daemon:
   secure-gateway:
+  secure-follower:
   secure-client:
   controller-0:
   controller-1:
@@ -301,3 +360,5 @@ networks:
     internal: true
   # Only for the gateway, because an internal network can't publish a port.
   http:
+  # Only for the follower, because an internal network can't reach a bucket.
+  backup:

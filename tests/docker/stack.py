@@ -137,7 +137,7 @@ def fail_on_containers_of_others() -> None:
 def remove() -> None:
     """Containers, volumes and networks of the test, whichever of the compose files they are of."""
     CTL.end()
-    compose(*WITH_THIRD_GROUP, "--profile", "http", "down", "-v", "--remove-orphans")
+    compose(*WITH_THIRD_GROUP, "--profile", "http", "--profile", "backup", "down", "-v", "--remove-orphans")
 
 
 def remove_image() -> None:

@@ -30,7 +30,8 @@ def test_each_key_is_mounted_only_where_it_is_needed() -> None:
     assert mounting("secure-ca") == {"secure-files"}
     assert mounting("secure-daemon") == {"secure-files", "secure-admin", *DAEMONS}
     assert mounting("secure-gateway") == {"secure-files", "gateway"}
-    assert mounting("secure-client") == {"secure-files", "secure-admin", "bootstrap", "kv", "ctl"}
+    assert mounting("secure-client") == {"secure-files", "secure-admin", "secure-follower", "bootstrap", "kv", "ctl"}
+    assert mounting("secure-follower") == {"secure-follower", "follower"}
 
 
 @pytest.mark.long

@@ -41,6 +41,7 @@ EVERYTHING = (
     "http.allowedHosts={kv.example.com},auditLog=true,backup.existingClaim=backups,allPods.labels.cost=c,"
     "allPods.annotations.mesh=off"
 )
+FOLLOWING = f"{EVERYTHING},backup.follow=true"
 IMAGE = "--set=image.repository=registry.example.com/raftkv"
 POD = "raftkv-4.raftkv-nodes.raftkv.svc.cluster.local"
 VERSIONS = ("1.28", "1.37")
@@ -104,8 +105,8 @@ def secure_files(pod):
 
 @pytest.mark.parametrize(
     "values",
-    ["nodes=3", EVERYTHING, "tls.stage=require,http.enabled=true,http.insecure=true"],
-    ids=["defaults", "everything", "secured"],
+    ["nodes=3", EVERYTHING, "tls.stage=require,http.enabled=true,http.insecure=true", FOLLOWING],
+    ids=["defaults", "everything", "secured", "following"],
 )
 def test_lint_and_the_schemas_of_kubernetes_accept_the_chart(values):
     done = run_helm("lint", "--strict", CHART, IMAGE, "--set", values)
@@ -210,7 +211,7 @@ def reusing(tmp_path):
     for name in ("auditLog", "http", "assignedUserIds", "allPods"):
         del defaults[name]
     del defaults["tls"]["certificateSecret"], defaults["tls"]["caSecret"], defaults["tls"]["stage"]
-    del defaults["redis"]["sessionAffinity"], defaults["backup"]["existingClaim"]
+    del defaults["redis"]["sessionAffinity"], defaults["backup"]["existingClaim"], defaults["backup"]["follow"]
     (chart / "values.yaml").write_text(yaml.safe_dump(defaults))
     return lambda *options: run_helm("template", "raftkv", chart, "-n", "raftkv", *options)
 
@@ -250,7 +251,7 @@ def test_securing_changes_no_immutable_field_and_takes_the_dial_stage_from_the_h
 
 
 def test_other_accounts_can_read_no_key():
-    volumes = [each for pod in pods(EVERYTHING) for each in pod["spec"].get("volumes", ())]
+    volumes = [each for pod in (*pods(EVERYTHING), *pods(FOLLOWING)) for each in pod["spec"].get("volumes", ())]
     sources = [each.get("projected") or each["secret"] for each in volumes if each.keys() & {"projected", "secret"}]
     keys = [each for each in sources if "items" not in each or ".key" in json.dumps(each["items"])]
     assert {each.get("defaultMode") for each in keys} == {0o440}
@@ -320,13 +321,45 @@ def test_backup_and_restore_mount_the_users_claim():
         assert {"name": "backups", "mountPath": "/backups"} in pod["containers"][0]["volumeMounts"]
 
 
+def test_one_follower_replaces_the_scheduled_backup():
+    values = "backup.url=/backups/kv,backup.follow=true,backup.existingClaim=mine,restore.url=/backups/kv"
+    (restore,), follower = of_kind("CronJob", values), named("Deployment", "raftkv-follower", values)
+    assert restore["metadata"]["name"] == "raftkv-restore"
+    assert (follower["spec"]["replicas"], follower["spec"]["strategy"]) == (1, {"type": "Recreate"})
+    assert container_of(follower)["args"] == ["ctl", "backup", "/backups/kv", "--follow", "--keep=7"]
+    assert {"name": "backups", "mountPath": "/backups"} in container_of(follower)["volumeMounts"]
+    affinity = restore["spec"]["jobTemplate"]["spec"]["template"]["spec"]["affinity"]["podAffinity"]
+    (near,) = affinity["preferredDuringSchedulingIgnoredDuringExecution"]
+    assert near["podAffinityTerm"]["labelSelector"] == follower["spec"]["selector"]
+
+
+@pytest.mark.parametrize(
+    ("values", "files"),
+    [(FOLLOWING, {"ca.pem"}), (f"{FOLLOWING},settings.tls_clients=require", {"ca.pem", "tls.pem", "tls.key"})],
+    ids=["secrets", "certificates"],
+)
+def test_follower_gets_the_buckets_keys_but_not_the_cluster_key(values, files):
+    pod = named("Deployment", "raftkv-follower", values)["spec"]["template"]["spec"]
+    follower, login = pod["containers"]
+    mounted = {each["name"] for each in follower["volumeMounts"]}
+    assert secure_files({"volumes": [each for each in pod["volumes"] if each["name"] in mounted]}).keys() == files
+    assert (follower["envFrom"], login.get("envFrom")) == ([{"secretRef": {"name": "s3"}}], None)
+
+
+def test_follower_of_an_open_release_needs_no_login():
+    follower = named("Deployment", "raftkv-follower", "tls.enabled=false,backup.url=s3://b/kv,backup.follow=true")
+    (container,) = follower["spec"]["template"]["spec"]["containers"]
+    assert variables_of(container).keys() == {"RAFTKV_CONTROLLERS", "RAFTKV_INSECURE"}
+
+
 def test_all_pods_meet_the_restricted_profile():
-    found = list(pods(EVERYTHING))
+    found = [*pods(EVERYTHING), *pods(FOLLOWING)]
     assert {pod["metadata"]["labels"]["app.kubernetes.io/component"] for pod in found} == {
         "node",
         "hook",
         "test",
         "backup",
+        "follower",
         "restore",
         "http",
         "labeler",
@@ -410,6 +443,8 @@ def test_memory_limit_caps_the_daemons(file, daemons):
         ("terminationGracePeriodSeconds=null", "terminationGracePeriodSeconds"),
         ("replicaCount=5", "replicaCount"),
         ("settings.cache=1", "cache"),
+        ("backup.follow=true", "backup.follow needs backup.url"),
+        ("backup.url=/backups,backup.follow=true", "set backup.existingClaim"),
         ("backup.url=/backups", "set backup.existingClaim"),
         ("backup.url=/tmp/kv,backup.existingClaim=mine", "url"),
         ("backup.url=/backups/../tmp,backup.existingClaim=mine", "url"),

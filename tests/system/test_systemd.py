@@ -33,6 +33,7 @@ pytestmark = pytest.mark.cluster
 FOLDER = ROOT / "deploy" / "systemd"
 UNIT = FOLDER / "raftkv@.service"
 NODE_UNIT = FOLDER / "raftkv-node.service"
+FOLLOWER_UNIT = FOLDER / "raftkv-follower.service"
 DROP_IN = FOLDER / "secure.conf"
 PAGE = "docs/operating/hand-started.md"
 NETWORK = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
@@ -52,14 +53,14 @@ def verify(path: Path, text: str) -> str:
     return done.stderr + (f"exit status {done.returncode}" if done.returncode else "")
 
 
-@pytest.mark.parametrize("unit", [UNIT, NODE_UNIT], ids=["daemon", "node"])
+@pytest.mark.parametrize("unit", [UNIT, NODE_UNIT, FOLLOWER_UNIT], ids=["daemon", "node", "follower"])
 def test_systemd_takes_the_unit(tmp_path: Path, unit: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         reason = "systemd-analyze isn't installed: on Debian and Ubuntu it is in the package systemd"
         (pytest.fail if os.environ.get("RAFTKV_SYSTEMD") == "required" else pytest.skip)(reason)
     path, text = tmp_path / unit.name, unit.read_text(encoding="utf-8")
     assert verify(path, text) == ""
-    assert "LimitNOFILES" in verify(path, text.replace("LimitNOFILE", "LimitNOFILES"))
+    assert "UMasks" in verify(path, text.replace("UMask", "UMasks"))
     drop_in = tmp_path / f"{unit.name}.d" / DROP_IN.name
     drop_in.parent.mkdir()
     shutil.copy(DROP_IN, drop_in)
@@ -109,11 +110,18 @@ def test_node_unit_differs_only_in_its_command_files_and_timeouts() -> None:
     assert int(timeout_s) > KILL_AFTER_S
 
 
-class Service:
-    """`systemctl start raftkv@NAME`, or raftkv-node for the name "node", on 10.0.0.MACHINE, whose disk is `folder`.
+def test_follower_has_the_nodes_sandbox_but_not_its_account() -> None:
+    follower, node = (unit.read_text("utf-8").split("CapabilityBoundingSet=")[1] for unit in (FOLLOWER_UNIT, NODE_UNIT))
+    assert follower == node
+    assert settings("User", FOLLOWER_UNIT) == ["raftkv-follower"]
+    assert settings("Restart", FOLLOWER_UNIT) == ["always"]
 
-    With `credentials`, the host's folder from `raftkv secure`, the unit has the drop-in. `enabled` are the variables
-    that the operator has uncommented in NAME.env.
+
+class Service:
+    """`systemctl start raftkv@NAME`, or raftkv-NAME for "node" and "follower", on 10.0.0.MACHINE, with disk `folder`.
+
+    With `credentials`, the host's folder from `raftkv secure`, the unit has the drop-in; the follower's folder has its
+    own files. `enabled` are the variables that the operator has uncommented in NAME.env.
     """
 
     def __init__(
@@ -129,12 +137,12 @@ class Service:
         self._socket.bind(f"\0{address}")
         self._socket.settimeout(HANG_S)
         variables = {"NOTIFY_SOCKET": f"@{address}"}
-        unit = NODE_UNIT if name == "node" else UNIT
+        unit = {"node": NODE_UNIT, "follower": FOLLOWER_UNIT}.get(name, UNIT)
         for seconds in settings("WatchdogSec", unit):
             variables["WATCHDOG_USEC"] = f"{seconds}000000"
         assigned = settings("Environment", unit)
-        if credentials is not None:
-            assigned += [line.replace("%d", str(credentials)) for line in settings("Environment", DROP_IN)]
+        if credentials is not None and unit != FOLLOWER_UNIT:
+            assigned += settings("Environment", DROP_IN)
         for path in settings("EnvironmentFile", unit):
             text = (FOLDER / Path(path.replace("%i", name)).name).read_text(encoding="utf-8")
             text = re.sub(r"(?m)^(RAFTKV_ID=|#?(?:HOST|\w+_LISTEN)=10\.0\.0\.)1", rf"\g<1>{machine}", text)
@@ -142,6 +150,7 @@ class Service:
         for line in assigned:
             if line and not line.startswith("#"):
                 variable, _, value = line.partition("=")
+                value = value.replace("%d", str(credentials)).replace("/var/lib", "%S")
                 variables[variable] = value.replace("%S", str(folder)).replace("%i", name).replace("10.0.0.", NETWORK)
         (command,) = settings("ExecStart", unit)
         words = [re.sub(r"\$\{?(\w+)\}?", lambda found: variables[found[1]], word) for word in command.split()]
@@ -257,6 +266,25 @@ def test_three_machines_as_the_page_sets_them_up(services: dict[tuple[int, str],
     assert type_in(f"RAFTKV_CONFIG= {anonymous}; echo $?", shell_for) == "1"
     host = "unset RAFTKV_CONTEXT; set -a; . 10.0.0.1/secure/daemon.env"
     assert "replica 1 of group 1" in until_it_works(*shell_for(f"{host}; raftkv health --listen 10.0.0.1:7100"))
+
+
+@pytest.mark.long
+def test_follower_runs_as_the_page_sets_it_up(
+    services: dict[tuple[int, str], Service], shell_for: ShellFor, tmp_path: Path
+) -> None:
+    stubs = f'ssh() {{ :; }}; scp() {{ cp "$1" "$2" {tmp_path}; }}\n'
+    type_in(stubs + script_with("secret follower", "docs/operating/nodes.md", "Continuous backup"), shell_for)
+    loaded = [line.split(":") for line in settings("LoadCredential", FOLLOWER_UNIT)]
+    assert sorted(loaded) == sorted([path.name, f"/etc/raftkv-follower/{path.name}"] for path in tmp_path.iterdir())
+    (state,) = settings("StateDirectory", FOLLOWER_UNIT)
+    (tmp_path / state).mkdir()
+    follower = Service(tmp_path, 9, "follower", tmp_path)
+    try:
+        type_in("raftkv-ctl status | grep 'the continuous backup can restore'", shell_for)
+    finally:
+        assert follower.stop() == 0, (tmp_path / "follower.log").read_text()
+    assert (tmp_path / state / "kv" / "backup-000001.json").exists()
+    assert type_in("raftkv-ctl backup --unfollow", shell_for) == "OK"
 
 
 @pytest.mark.long

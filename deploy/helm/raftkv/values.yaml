@@ -106,8 +106,10 @@ prometheus:
 backup:
   # s3://BUCKET/PREFIX or /backups/DIRECTORY turns on scheduled backups. Each cluster needs its own, even a restored one.
   url: ""
+  # Keep a continuous backup at that URL with the Deployment NAME-follower, which replaces the schedule.
+  follow: false
   schedule: "17 3 * * *"
-  # The number of backups to keep. Older ones are deleted.
+  # The number of backups to keep, or with `follow` the number of days. Older ones are deleted.
   keep: 7
   # The rest of this section also applies to the restore.
   # A PersistentVolumeClaim of your own, which is mounted at /backups.

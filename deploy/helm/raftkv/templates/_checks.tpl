@@ -59,6 +59,9 @@ This release runs without TLS and authentication. To secure it without downtime,
 {{- if and (not .Values.tls.enabled) (or .Values.tls.stage .Values.tls.existingSecret .Values.tls.certificateSecret .Values.tls.caSecret .Values.tls.extraNames (.Values.settings).tls_clients) }}
 {{- fail "TLS values are set, but TLS and authentication would be off; set tls.enabled=true" }}
 {{- end }}
+{{- if and .Values.backup.follow (not .Values.backup.url) }}
+{{- fail "backup.follow needs backup.url" }}
+{{- end }}
 {{- if and .Values.prometheus.operator (not .Values.prometheus.enabled) }}
 {{- fail "prometheus.operator needs prometheus.enabled=true" }}
 {{- end }}

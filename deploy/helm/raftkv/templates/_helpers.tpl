@@ -191,7 +191,7 @@ tls.key: [{{ if $issued }}{{ quote $issued }}{{ else }}{{ $own }}{{ end }}, tls.
 cluster.key: [{{ $own }}, cluster.key]
 {{- end }}
 
-{{/* Takes a dict of root, and perhaps files and isOptional. One source per Secret keeps a certificate with its key. */}}
+{{/* Takes a dict of root, and perhaps name, files and isOptional. One source per Secret keeps a certificate with its key. */}}
 {{- define "raftkv.secureVolume" -}}
 {{- $items := dict }}
 {{- range $file, $source := include "raftkv.secureFiles" .root | fromYaml }}
@@ -199,7 +199,7 @@ cluster.key: [{{ $own }}, cluster.key]
 {{- $_ := append (get $items (first $source) | default list) (dict "key" (last $source) "path" $file) | set $items (first $source) }}
 {{- end }}
 {{- end -}}
-- name: secure
+- name: {{ .name | default "secure" }}
   projected:
     defaultMode: 288  # 0440
     sources:

@@ -7,6 +7,8 @@
 {{- if and $isOnVolume (not $.Values.backup.existingClaim) }}
 {{- fail (printf "%s.url is a directory, so set backup.existingClaim to the claim that is mounted at /backups" $task) }}
 {{- end }}
+{{- /* Beside the follower, a scheduled backup's --keep, which counts backups, would shorten the period. */}}
+{{- if not $values.follow }}
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -39,6 +41,15 @@ spec:
           {{- end }}
           automountServiceAccountToken: false
           restartPolicy: Never
+          {{- if and $isOnVolume $.Values.backup.follow }}
+          affinity:  # a ReadWriteOnce claim can be mounted only on the follower's machine
+            podAffinity:
+              preferredDuringSchedulingIgnoredDuringExecution:
+                - weight: 100
+                  podAffinityTerm:
+                    topologyKey: kubernetes.io/hostname
+                    labelSelector: {matchLabels: {{ include "raftkv.selectorLabels" (list $ "follower") | fromYaml | toJson }}}
+          {{- end }}
           containers:
             - name: {{ $task }}
               {{- include "raftkv.container" $ | nindent 14 }}
@@ -86,5 +97,6 @@ spec:
                     resources:
                       requests: {storage: {{ quote $values.scratchSize }}}
             {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
