@@ -65,6 +65,7 @@ THREADS_ALLOWED = {
     "client/rpc/direct.py",
     "client/rpc/hedging.py",
     "client/blocking/runner.py",
+    "backup/continuous/shelves.py",
     "backup/raw_listing.py",
     "backup/sparse.py",
     "cli/ctl/backups/files.py",
