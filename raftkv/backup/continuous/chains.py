@@ -27,10 +27,9 @@ READS_AT_ONCE: Final = 16
 
 
 class Step(NamedTuple):
-    """The sum of some increments up to number `last`. Cluster time is `offsets_ms` ahead of each shard's clock."""
+    """The sum of some increments up to number `last`."""
 
     changes: dict[int, Changes]
-    offsets_ms: dict[int, int]
     last: Header
 
 
@@ -142,7 +141,6 @@ class Chain:
     async def steps(self, numbers: range, base: Sequence[int]) -> AsyncGenerator[Step]:
         """Yield the changes in these increments, except those that a full backup with the positions `base` has."""
         changes: dict[int, Changes] = {}
-        offsets_ms: dict[int, int] = {}
         weight = 0
         async with aclosing(self._verified(numbers)) as bodies:
             async for header, encoded in bodies:
@@ -150,12 +148,11 @@ class Chain:
                 for shard, later in increments.decode_body(encoded, self.where(header.number)).changes.items():
                     if header.positions[shard] > base[shard]:
                         weight += weight_of(later)
-                        offsets_ms[shard] = header.cluster_time_ms - header.clocks_ms[shard]
                         if changes.setdefault(shard, later) is not later:
                             add_changes(changes[shard], later)
                 if weight >= increments.WEIGHT_MAX or header.number == numbers[-1]:
-                    yield Step(changes, offsets_ms, header)
-                    changes, offsets_ms, weight = {}, {}, 0
+                    yield Step(changes, header)
+                    changes, weight = {}, 0
 
     async def _verified(self, numbers: range) -> AsyncGenerator[tuple[Header, memoryview]]:
         reads = (asyncio.ensure_future(self._beginning(number, FIRST_READ_BYTES)) for number in numbers)

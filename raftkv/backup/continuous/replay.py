@@ -7,7 +7,8 @@ Increments name rows, so the full backup is loaded *raw*: with its receipts and 
 of its prepared transactions. Requeuing a receipt would change pages that later increments build on.
 
 The clocks of closed shards stand still, so a remaining TTL would restart. Keys get their deadlines in the old cluster's
-cluster time instead, and the last step sets the shards' clocks to that.
+cluster time instead, and the last step sets the shards' clocks to that. All deadlines are converted by the cut's
+clocks: an increment's cluster time is only an estimate, which stalls while the follower can't reach the controllers.
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftkv.backup.at_rest import clock_at_rest
 from raftkv.backup.clocks import Clock, Ttls, floor_of
 from raftkv.backup.contents import Contents
 from raftkv.backup.continuous.chains import Step
@@ -93,14 +93,19 @@ class Replay(Filling[_Rows, Progress]):
         self._clock_ms = 1
 
     async def load(
-        self, base: Contents, is_wanted: Wanted | None, throttle: Throttle, show: Callable[[Progress], None]
+        self,
+        point: Point,
+        base: Contents,
+        is_wanted: Wanted | None,
+        throttle: Throttle,
+        show: Callable[[Progress], None],
     ) -> None:
         """Store the rest of the full backup."""
         if self.progress.step:
             return
         loop = asyncio.get_running_loop()
         marked_s = loop.time()
-        batches = _base_batches(base, self.progress, is_wanted, throttle.step_bytes(BATCH_BYTES))
+        batches = _base_batches(base, point.cut, self.progress, is_wanted, throttle.step_bytes(BATCH_BYTES))
         async with aclosing(self._store_all(batches, throttle)) as marks:
             async for self.progress in marks:
                 show(self.progress)
@@ -118,7 +123,8 @@ class Replay(Filling[_Rows, Progress]):
                     await self._begin_step(point, step.last, clock)
                     await self._clear(clears, len(point.base.places))
                 await self._begin_step(point, step.last, clock)
-                async with aclosing(self._store_all(self._step_batches(step, is_wanted, throttle), throttle)) as marks:
+                batches = self._step_batches(step, point.cut, is_wanted, throttle)
+                async with aclosing(self._store_all(batches, throttle)) as marks:
                     async for _ in marks:
                         pass
                 self.progress = self.progress._replace(done=step.last.number)
@@ -150,9 +156,9 @@ class Replay(Filling[_Rows, Progress]):
         await gather_ordered((self._client.clear_range(self._map, command) for command in commands), CLEARS_AT_ONCE)
 
     def _step_batches(
-        self, step: Step, is_wanted: Wanted | None, throttle: Throttle
+        self, step: Step, cut: Header, is_wanted: Wanted | None, throttle: Throttle
     ) -> Iterator[Batch[_Rows, Progress]]:
-        parts = ((select(changes, is_wanted), step.offsets_ms[shard]) for shard, changes in step.changes.items())
+        parts = ((select(changes, is_wanted), _offset_ms(cut, shard)) for shard, changes in step.changes.items())
         for rows, size_bytes in _split(parts, BATCH_PAIRS, throttle.step_bytes(BATCH_BYTES)):
             yield Batch(rows, size_bytes, self.progress)
 
@@ -172,12 +178,17 @@ class Replay(Filling[_Rows, Progress]):
         return self._client.store_rows(self._map, gid, command)
 
 
+def _offset_ms(cut: Header, shard: int) -> int:
+    """Return how far cluster time is ahead of a shard's clock. That clock is continuous while any key has a TTL."""
+    return cut.cluster_time_ms - cut.clocks_ms[shard]
+
+
 def _base_batches(
-    base: Contents, begun: Progress, is_wanted: Wanted | None, batch_bytes: int
+    base: Contents, cut: Header, begun: Progress, is_wanted: Wanted | None, batch_bytes: int
 ) -> Iterator[Batch[_Rows, Progress]]:
     for number in range(begun.shard, len(base.manifest.places)):
         machine, (shard, engine) = base.machine_of(number), base.shards[number]
-        offset_ms = base.manifest.cluster_time_ms - clock_at_rest(machine, shard)
+        offset_ms = _offset_ms(cut, number)
         after = begun.suffix if number == begun.shard else b""
         for changes, suffix in all_rows(machine.collections, engine, shard, after, BATCH_PAIRS, batch_bytes):
             [(rows, size_bytes)] = _split([(select(changes, is_wanted), offset_ms)], math.inf, math.inf)

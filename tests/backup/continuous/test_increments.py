@@ -108,13 +108,13 @@ def test_a_selection_has_the_rows_of_its_keys_and_all_ranges() -> None:
 
 
 def test_steps_skip_the_shards_whose_changes_the_full_backup_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def steps() -> list[tuple[int, list[bytes], dict[int, int]]]:
+    async def steps() -> list[tuple[int, list[bytes]]]:
         found = Chain(shelf, CHAIN, range(1, 7)).steps(range(1, 7), [20, 1])
-        return [(step.last.number, list(step.changes[0].values), step.offsets_ms) async for step in found]
+        return [(step.last.number, list(step.changes[0].values)) async for step in found]
 
     monkeypatch.setattr(increments, "WEIGHT_MAX", 3 * increments.ROW_WEIGHT)
-    shelf = MemoryShelf().add(range(1, 7), cluster_time_ms=900, clocks_ms=[200, 0])
-    assert asyncio.run(steps()) == [(5, [b"3", b"4", b"5"], {0: 700}), (6, [b"6"], {0: 700})]
+    shelf = MemoryShelf().add(range(1, 7))
+    assert asyncio.run(steps()) == [(5, [b"3", b"4", b"5"]), (6, [b"6"])]
 
 
 # ---- sums

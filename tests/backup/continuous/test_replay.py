@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.backup.clocks import Ttls, floor_of, read_clock
 from raftkv.backup.contents import Contents
@@ -58,7 +59,7 @@ def source() -> Source:
 async def restore(target: Following, base: Contents, point: Point, throttle: Throttle) -> None:
     clock = await read_clock(target.client)
     replay = await Replay.begin(target.client, point.id, floor_of(point.manifest, clock.now_ms()))
-    await replay.load(base, None, throttle, lambda _: None)
+    await replay.load(point, base, None, throttle, lambda _: None)
     await replay.apply(point, None, clock, throttle, lambda _: None)
     await replay.finish(point, Ttls(lambda: 30_000), clock)
     await wait_until_open(target.client)
@@ -74,6 +75,18 @@ def test_a_restore_that_is_resumed_again_and_again_equals_its_source(
         target = Following(rig)
         for _ in range(4 if weight_max == 1 else 1):
             assert type(target.do(outcome(restore(target, base, point, Meddling(interrupt))))) is InterruptedError
+        target.do(restore(target, base, point, Throttle()))
+        assert 67 < target.do(target.kv.get(b"expiring")).ttl_s < 70
+        target.do(target.back_up())
+        assert pairs_in(target.backups[0]) == expected
+
+
+def test_ttls_survive_a_jump_of_the_followers_cluster_time(source: Source) -> None:
+    """The follower's estimate jumps when it reaches the controllers again, here just before the last cut."""
+    base, point, expected = source
+    point = point._replace(cut=replace(point.cut, cluster_time_ms=point.cut.cluster_time_ms + 3_600_000))
+    with Rig(1, 0, shards=1) as rig:
+        target = Following(rig)
         target.do(restore(target, base, point, Throttle()))
         assert 67 < target.do(target.kv.get(b"expiring")).ttl_s < 70
         target.do(target.back_up())

@@ -173,7 +173,11 @@ class _FullRestore:
                 self._note(f"resuming {where}")
             with _fill_progress(point.base, replay, begun.shard) as advance:
                 await replay.load(
-                    base, wanted, self._throttle, lambda mark: advance(mark.shard, size_text(replay.stored_bytes))
+                    point,
+                    base,
+                    wanted,
+                    self._throttle,
+                    lambda mark: advance(mark.shard, size_text(replay.stored_bytes)),
                 )
             with progress("Increments", len(remaining)) as show:
                 await replay.apply(
