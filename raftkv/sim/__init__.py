@@ -14,6 +14,7 @@
     watch/      watchers, writers and lock holders, checked against the committed changes
     undo/       retention rules and undos, checked against the committed changes
     queues/     Redis clients that use collections as job queues, and the check that conserves their elements
+    follower/   the continuous backup, whose cuts and restores are checked against their snapshots
     nodes/      a cluster of nodes on machines that fail as a whole, its operator, and the invariants of placement
     recorder    records the history of client operations
     nemesis/    fault injection

@@ -374,8 +374,7 @@ class Cluster:
             start_clients()
 
     def _start_backups(self) -> None:
-        host = ClientProcess(self.world, "backup", self.failed)
-        self._strangers.append(host)
+        host = self.add_client("backup")
         user = BackupUser(
             host,
             self.integrity.connect,
@@ -462,11 +461,21 @@ class Cluster:
         self.daemons.remove(process)
         self._retired.append(process)
 
+    def lose(self, group: Group) -> None:
+        """Switch all machines of a group off for good."""
+        for process in list(group.processes):
+            self.retire(process)
+        self.groups.remove(group)
+        self._shards.forget(group.gid)
+
+    def add_client(self, host: str) -> ClientProcess:
+        """Return a further client process, which isn't launched yet."""
+        self._strangers.append(ClientProcess(self.world, host, self.failed))
+        return self._strangers[-1]
+
     def stranger(self, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `main()` in a new process, for work that no daemon or usual client does, such as changing the map."""
-        process = ClientProcess(self.world, f"stranger{len(self._strangers)}", self.failed)
-        self._strangers.append(process)
-        process.launch(main)
+        self.add_client(f"stranger{len(self._strangers)}").launch(main)
 
     # ---- what must not be
 

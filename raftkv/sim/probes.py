@@ -218,9 +218,18 @@ OF_UNDO = (
     "undo refused: conflict",
 )
 
-KNOWN = tuple(
-    dict.fromkeys((*LOGGED.values(), *NAMED, *OF_NODES, *OF_UNDO, *(f"client got {name}" for name in ERRORS)))
-)
+OF_FOLLOWER = (
+    "cut checked", "cut checked from a full backup", "cut merged", "cut restored", "chain begun",
+    "increment that is no cut", "full backup", "full backup with a prepared transaction",
+    "full backup with a receipt", "full backup with pages", "full backup with a TTL", "cut with a receipt",
+    "cut with pages", "cut with a TTL", "range delete stored", "trail trimmed", "trail trimmed during a migration",
+    "trail overflowed", "shard changed and frozen in one entry", "group lost", "shard thawed", "killed", "paused",
+    "cut off", "create slow", "create failed", "create timed out", "create repeated", "restore interrupted",
+    "restore had a rival", "receipt requeued by a restore",
+)  # fmt: skip
+
+_COMPOSED = (*(f"client got {name}" for name in ERRORS), *(f"follower: {name}" for name in OF_FOLLOWER))
+KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *OF_NODES, *OF_UNDO, *_COMPOSED)))
 
 
 class Probes:

@@ -9,11 +9,12 @@ import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
 from raftkv.client.kv import RaftKV
+from raftkv.protocol.cluster_versions import TRAILS_VERSION
 from raftkv.raft.invariants import InvariantViolation
 from raftkv.sim.availability import Availability
 from raftkv.sim.check.history import History, Kind
@@ -21,6 +22,7 @@ from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.check.verdict import Verdict
 from raftkv.sim.cluster import Cluster
+from raftkv.sim.follower.workload import FollowerWorkload
 from raftkv.sim.nemesis import Nemesis
 from raftkv.sim.nodes.availability import working_groups
 from raftkv.sim.nodes.cluster import NodeCluster
@@ -39,6 +41,7 @@ OUTAGE_MARGIN_S = 4.0
 """Requests that begin within this time of an outage can exceed their bound before it ends."""
 QUIET_TIMEOUT_S = 40.0
 FINAL_READS_TIMEOUT_S = 60.0
+CATCH_UP_TIMEOUT_S = 30.0
 
 Judge = Callable[[History], Verdict]
 
@@ -102,7 +105,8 @@ def run_seed(
             prepare(cluster)
         run = _Run(cluster, report)
         try:
-            run.all_phases()
+            with nullcontext() if run.follower is None else run.follower.small_parts():
+                run.all_phases()
         except (InvariantViolation, VirtualTimeStandsStill) as violation:
             cluster.violations.append(f"{type(violation).__name__}: {violation}")
         run.finish()
@@ -131,6 +135,8 @@ class _Run:
         plan = cluster.scenario.nemesis
         self.nemesis = MachineNemesis(cluster, plan) if isinstance(cluster, NodeCluster) else Nemesis(cluster, plan)
         cluster.on_exit = self.nemesis.process_exited
+        is_followed = cluster.scenario.follower.cut_s[1] and cluster.scenario.cluster.level >= TRAILS_VERSION
+        self.follower = FollowerWorkload(cluster) if is_followed else None
 
     def all_phases(self) -> None:
         """Run all phases, but stop when something is violated: what comes after that says nothing."""
@@ -139,6 +145,8 @@ class _Run:
             cluster.workload.more_users.append(partial(run_prefix_users, cluster))
         cluster.start()
         self.nemesis.start()
+        if self.follower is not None:
+            self.follower.start()
         outage = Outage(cluster)
         if isinstance(cluster, NodeCluster):
             probes = Availability(cluster, partial(working_groups, cluster), scenario.nodes.writable_within_s)
@@ -199,6 +207,17 @@ class _Run:
         for workload in (cluster.watch, cluster.undo):
             if workload is not None:
                 workload.check_final_data()
+        if (follower := self.follower) is not None:
+            follower.want_cut()
+            self._wait_for(follower)
+            if follower.loses_group and not cluster.violations:
+                follower.lose_group()
+                self._wait_for(follower)
+
+    def _wait_for(self, follower: FollowerWorkload) -> None:
+        self._wait(lambda: follower.trouble() is None, self.scheduler.now + CATCH_UP_TIMEOUT_S)
+        if not self.cluster.violations and (problem := follower.trouble()) is not None:
+            self.cluster.violate(f"FollowerCatchesUp: {problem}")
 
     def _endure(self, outage: Outage) -> None:
         self.nemesis.heal()

@@ -175,6 +175,28 @@ class BackupPlan:
 
 
 @dataclass(frozen=True)
+class FollowerPlan:
+    """The continuous backup (`follower/`), with a cut every `cut_s`; at 0 there is none. Cuts need a coordinator.
+
+    Each start of the follower draws its limit from `trail_bytes`, except for the share `roomy`. With that larger limit,
+    the share `clears` of the `writers`' actions is a range delete. `small_parts` and `losses` are the shares of the
+    seeds with tiny increments and batches, and with a lost group at the end; on nodes none is lost.
+    """
+
+    cut_s: Range = (0.0, 0.0)
+    full_backup_s: Range = (2.0, 10.0)
+    restore_every_s: Range = (2.0, 5.0)
+    fault_every_s: Range = (2.0, 8.0)
+    trail_bytes: Range = (400, 4000)
+    roomy: float = 0.35
+    writers: int = 1
+    think_s: Range = (0.05, 0.25)
+    clears: float = 0.03
+    small_parts: float = 0.5
+    losses: float = 0.5
+
+
+@dataclass(frozen=True)
 class IntegrityPlan:
     """The checks of `integrity.py`, which the faults of `nemesis/damage.py` require. A `scrub_interval_s` enables them.
 
@@ -349,6 +371,7 @@ class Scenario:
     counters: CounterPlan = field(default_factory=CounterPlan)
     prefixes: PrefixPlan = field(default_factory=PrefixPlan)
     backups: BackupPlan = field(default_factory=BackupPlan)
+    follower: FollowerPlan = field(default_factory=FollowerPlan)
     integrity: IntegrityPlan = field(default_factory=IntegrityPlan)
     auth: AuthPlan = field(default_factory=AuthPlan)
     watch: WatchPlan = field(default_factory=WatchPlan)

@@ -32,11 +32,11 @@ from raftkv.redis.execution.operations import OperationStore
 from raftkv.redis.session.state import Session
 from raftkv.redis.tunnel import Tunnel
 from raftkv.sim.queues import users
-from raftkv.sim.scenario import BackupPlan, Scenario, load
+from raftkv.sim.scenario import BackupPlan, FollowerPlan, Scenario, load
 from tests.sim.ablations import Ablation
 
 P = ParamSpec("P")
-_WHOLE = load("queues")
+_WHOLE = replace(load("queues"), follower=FollowerPlan())
 
 
 def short(name: str, seconds: float, mix: dict[str, float], faults: dict[str, float], think_s: float) -> Scenario:

@@ -27,6 +27,7 @@ from tests.sim.cold_ablations import COLD_ABLATIONS
 from tests.sim.coordinator_ablations import COORDINATOR_ABLATIONS
 from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
+from tests.sim.follower_ablations import FOLLOWER_ABLATIONS
 from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
 from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
@@ -65,6 +66,7 @@ ABLATIONS = (
     | COORDINATOR_ABLATIONS
     | SERVING_ABLATIONS
     | UNDO_ABLATIONS
+    | FOLLOWER_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -150,6 +152,8 @@ LIKELY_SEEDS = {
     "journal records age during an outage": 12,
     "groups serve before the restore is complete": 2,
     "get_many takes several replies for one": 2,
+    "steps don't raise the floor": 2,
+    "steps don't raise the controllers' floor": 2,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 

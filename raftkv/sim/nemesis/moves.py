@@ -144,7 +144,7 @@ def kill_at_handover(nemesis: Nemesis) -> Undo | None:
         for group in cluster.serving_groups:
             leader = group.leader()
             others = [process for process in group.processes if process is not leader]
-            if leader is not None and any(map(_about_to_install, others)):
+            if leader is not None and any(map(about_to_install, others)):
                 strike(leader, others)
                 return
         cluster.world.scheduler.after(HANDOVER_LOOK_S, look)
@@ -179,7 +179,7 @@ def kill_at_handover(nemesis: Nemesis) -> Undo | None:
     return undo
 
 
-def _about_to_install(process: DaemonProcess) -> bool:
+def about_to_install(process: DaemonProcess) -> bool:
     """Whether the last entry in a replica's log brings a shard to the group, and isn't applied yet."""
     replica = process.replica if process.running else None
     if replica is None or replica.raft.last_index <= replica.applied_index:

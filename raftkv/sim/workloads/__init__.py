@@ -1,4 +1,5 @@
-"""The simulated clients. Those in `sim/auth/`, `queues/`, `salvage/`, `undo/` and `watch/` have their own checkers.
+"""The simulated clients. Those in `sim/auth/`, `follower/`, `queues/`, `salvage/`, `undo/` and `watch/` have their own
+checkers.
 
 workload          the client processes of a run
 actions           the loop of a user whose actions may fail

@@ -61,6 +61,8 @@ def test_only_the_keyspace_names_value_rows_or_advances_revisions() -> None:
         "sim/watch/oracle.py": {"value_prefix", "unpack_value"},  # only reads, to check watches independently
         "sim/salvage/images.py": {"value_prefix", "unpack_value"},  # likewise, for salvage
         "sim/queues/storage.py": {"value_prefix", "unpack_value"},  # likewise, for pages
+        "sim/follower/oracle.py": {"value_prefix", "KIND_VALUE", "unpack_value"},  # likewise, for cuts
+        "sim/follower/restores.py": {"KIND_VALUE", "unpack_value"},  # likewise, for their restores
     }
 
 
