@@ -28,7 +28,7 @@ The rows, which migrate with the shard:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, final
+from typing import TYPE_CHECKING, Final, Protocol, final
 
 import msgpack
 
@@ -47,7 +47,6 @@ from raftkv.machines.rows import (
 from raftkv.protocol.replies.trails import NO_CHAIN, chain_id
 
 if TYPE_CHECKING:
-    from raftkv.machines.shardkv.shards import Shard
     from raftkv.storage.engine import Overlay, RowSource
 
 # These are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
@@ -75,6 +74,14 @@ class Trail:
     def continues(self, chain: bytes, position: int) -> bool:
         """Whether the trail has all changes since this position of this chain."""
         return self.bytes_max > 0 and chain == self.chain and self.floor <= position <= self.end
+
+
+class Shard(Protocol):
+    """What a trail needs of its shard (`../shards.py`)."""
+
+    number: int
+    prefix: bytes
+    trail: Trail
 
 
 @final
