@@ -422,6 +422,18 @@ _RETENTION = (
         "the size of the retained values that the transaction replaces",
     ),
 )
+_FOLLOWER = (
+    Limit(
+        "backup.continuous.follower.TRAILS_BYTES_MAX",
+        "size of all trails, in equal shares for the shards; a change takes 3 bytes more than its key",
+        f"{NO_ERROR}the shard's trail is deleted, and the follower begins a new chain",
+    ),
+    Limit(
+        "backup.continuous.follower.TRAIL_BYTES_MIN",
+        "size of one shard's trail, if its share would be smaller",
+        f"{NO_ERROR}the same",
+    ),
+)
 _HTTP = (
     Limit("http.limits.HEAD_BYTES_MAX", "size of a request's URL and headers", "the URL and headers are limited to"),
     Limit("http.limits.HEADERS_MAX", "headers per request", "the URL and headers are limited to"),
@@ -481,6 +493,7 @@ SECTIONS = {
     "Data": _DATA,
     "Transactions": _TRANSACTIONS,
     "Undo": _RETENTION,
+    "Continuous backup": _FOLLOWER,
     "Import": _FILES,
     "Users": _USERS,
     "Nodes": _NODES,

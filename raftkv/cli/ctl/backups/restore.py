@@ -6,10 +6,11 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 from raftkv.backup.clocks import Ttls
+from raftkv.backup.contents import Contents
 from raftkv.backup.continuous.chains import Chain
 from raftkv.backup.errors import BackupError
 from raftkv.backup.exposure import open_listener
-from raftkv.backup.manifest import Manifest
+from raftkv.backup.manifest import Manifest, utc_text
 from raftkv.cli.ctl.backups.dry_run import creations, list_changes
 from raftkv.cli.ctl.backups.errors import errors_with_advice
 from raftkv.cli.ctl.backups.files import (
@@ -86,10 +87,27 @@ async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
                 async with session.own_backup_client(call.options) as client:
                     source = source._replace(open_at=await open_listener(client))
             if is_selective(call):
-                return await restore_selected(session, call, await source.open(Selection.of(call)), advise, emit)
+                contents = await source.open(Selection.of(call))
+                _check_not_recreated(call, source, contents)
+                return await restore_selected(session, call, contents, advise, emit)
             if emit:
                 return await preview_all(session, call, source, emit)
             return await restore_all(session, call, source, advise)
+
+
+def _check_not_recreated(call: Call, source: Source, contents: Contents) -> None:
+    """Refuse to refill lost shards from a follower's latest state. It has backed up the empty shards at once."""
+    if AT in call.options or source.catalog is None or not source.base.chain:
+        return
+    backups = list(source.catalog.manifests.values())
+    for number in sorted(call.get(SHARDS, frozenset[int]())):
+        shard, _ = contents.shards[number]
+        later = [each for each in backups if each.cluster_time_ms >= shard.min_timestamp_ms]
+        if 0 < len(later) < len(backups):
+            raise BackupError(
+                f"shard {number} was lost and recreated empty before the backup of {later[0].made}, and nothing was "
+                f"changed: add --at {utc_text(later[0].made_ms - 1000)} for the last state before that, or --at now"
+            )
 
 
 def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:

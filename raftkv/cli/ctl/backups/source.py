@@ -70,6 +70,8 @@ class Source(NamedTuple):
     """The increments beside the backup, unless the command names a manifest or a stream."""
     point: Point | None = None
     """The cut to restore, unless that is the backup itself."""
+    catalog: Catalog | None = None
+    """The backups from which `base` was chosen."""
     is_stream: bool = False
     is_sparse: bool = False
     open_at: str = ""
@@ -138,8 +140,8 @@ async def find_source(session: Session, call: Call, cleanup: AsyncExitStack) -> 
         directory, shelf = Directory(path), DirectoryShelf(path)
         directory.latest()  # raises if there is no backup, before a lock file is created
         await cleanup.enter_async_context(directory.reading())
-        manifest, point = await _choose(session, call, shelf, directory.catalog())
-        return Source(manifest, directory, partial(directory.verify, manifest), cleanup, shelf, point)
+        manifest, point = await _choose(session, call, shelf, catalog := directory.catalog())
+        return Source(manifest, directory, partial(directory.verify, manifest), cleanup, shelf, point, catalog)
     if AT in call.options:
         raise UsageError(AT_NEEDS_SEVERAL_BACKUPS)
     if call.words[0] == b"-":
@@ -162,14 +164,14 @@ async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack)
     if name and AT in call.options:
         raise UsageError(AT_NEEDS_SEVERAL_BACKUPS)
     lease = await cleanup.enter_async_context(AsyncExitStack())
-    manifest, point = await lease.enter_async_context(bucket.reading(name, call.get(AT))), None
+    manifest, point, catalog = await lease.enter_async_context(bucket.reading(name, call.get(AT))), None, None
     if shelf := BucketShelf(bucket.objects) if not name else None:
-        manifest, point = await _choose(session, call, shelf, await bucket.read_catalog())
+        manifest, point = await _choose(session, call, shelf, catalog := await bucket.read_catalog())
     if _reads_a_part(call):
         from raftkv.backup.sparse import SparseDirectory
 
         sparse = SparseDirectory(cleanup.enter_context(scratch_directory()), bucket, manifest)
-        return Source(manifest, sparse, sparse.prepare, cleanup, shelf, point, is_sparse=True)
+        return Source(manifest, sparse, sparse.prepare, cleanup, shelf, point, catalog, is_sparse=True)
     directory = _scratch(cleanup, manifest, "download the backup")
 
     async def load(advance: Advance) -> None:
@@ -177,7 +179,7 @@ async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack)
         if not (shelf and manifest.chain):  # else increments are yet to be read
             await lease.aclose()
 
-    return Source(manifest, directory, load, cleanup, shelf, point)
+    return Source(manifest, directory, load, cleanup, shelf, point, catalog)
 
 
 async def _choose(session: Session, call: Call, shelf: Shelf, catalog: Catalog) -> tuple[Manifest, Point | None]:
