@@ -226,8 +226,9 @@ def mismatch(part: Part, size_bytes: int, crc: int) -> str | None:
     return None if crc == part.crc else "has been changed (checksum mismatch)"
 
 
-def utc_text(unix_ms: int) -> str:
-    return datetime.fromtimestamp(unix_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def utc_text(unix_ms: int, *, has_ms: bool = False) -> str:
+    fraction = f".{unix_ms % 1000:03}" if has_ms else ""
+    return datetime.fromtimestamp(unix_ms // 1000, UTC).strftime(f"%Y-%m-%dT%H:%M:%S{fraction}Z")
 
 
 def parts_of(rows: Any) -> tuple[Part, ...]:

@@ -129,3 +129,31 @@ def test_only_the_right_salvaged_backup_is_accepted_and_keeps_a_commit(folder: P
         coordinator.start()
         assert cluster.ctl("Restore", str(salvaged), "--shards", "5-9").code == 0
         assert all(client.get(key) is not None for key in keys)
+
+
+def test_lost_shards_are_refilled_from_the_last_cut_before_the_loss(folder: Path) -> None:
+    """The follower backs the recreated shards up at once, so its latest state doesn't have their keys."""
+    place = str(folder / "place")
+    cluster = Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=1)
+    with running(cluster), cluster.client() as client, cluster.admin() as admin:
+        lost = admin.query().shards_of(2)
+        shards = ",".join(map(str, lost))
+        wait_until(lambda: cluster.ctl("backup", "--unfollow").code == 0)  # needs cluster version 6 everywhere
+        environment = clean_environment(RAFTKV_CONTROLLERS=",".join(cluster.controller_addresses))
+        arguments = ["backup", place, "--follow", "--every", "100ms"]
+        with pexpect.spawn(str(BIN / "raftkv-ctl"), arguments, env=environment, timeout=HANG_S) as follower:
+            follower.expect("following: ")
+            for key in KEYS:
+                client.put(key, b"old")
+            wait_until(lambda: cluster.ctl("restore", place, "--check").out.startswith(b"OK 100 keys"))
+            cluster.groups[2][0].kill()
+            wait_until(lambda: cluster.ctl("leave", "2", "--lost", "--yes").code == 0)
+            follower.expect("has stopped recording its changes, so a new chain begins")
+            follower.expect("following: ")
+
+        refused = cluster.ctl("restore", place, "--shards", shards)
+        assert refused.code == 1 and f"shard {lost[0]} was lost and recreated empty" in refused.err, refused.err
+        at = refused.err.split("--at ")[1].split()[0]
+        restored = cluster.ctl("restore", place, "--shards", shards, "--at", at)
+        assert restored.code == 0, restored.err
+        assert {key: found.value for key, found in client.scan()} == dict.fromkeys(KEYS, b"old")

@@ -180,5 +180,5 @@ def _with_advice(damage: IncrementDamaged, intact: Header | None) -> IncrementDa
     """Name the time of the last cut before the damage, with its milliseconds."""
     if intact is None:
         return damage
-    at = f"{utc_text(intact.made_ms).removesuffix('Z')}.{intact.made_ms % 1000:03}Z"
+    at = utc_text(intact.made_ms, has_ms=True)
     return IncrementDamaged(damage.where, damage.problem, f"restore the state before it with --at {at}")

@@ -106,7 +106,8 @@ def _check_not_recreated(call: Call, source: Source, contents: Contents) -> None
         if 0 < len(later) < len(backups):
             raise BackupError(
                 f"shard {number} was lost and recreated empty before the backup of {later[0].made}, and nothing was "
-                f"changed: add --at {utc_text(later[0].made_ms - 1000)} for the last state before that, or --at now"
+                f"changed: add --at {utc_text(later[0].made_ms - 1, has_ms=True)} for the last state before that, or "
+                "--at now"
             )
 
 
