@@ -134,11 +134,12 @@ class Follower:
         self._clock = await read_clock(self._client)
         self._catalog = await self._place.catalog()
         self._catalog.check_cluster((await self._client.cluster_id()).hex())
-        for id in (await self._place.shelf.chains())[-1:]:
+        for id in reversed(await self._place.shelf.chains()):
             if await self._client.record_cut(id, None) is ChainState.CURRENT:
                 self._chain, chain = id, await Chain.open(self._place.shelf, id)
                 if chain.numbers:
                     await self._resume(chain, chain.numbers[-1])
+                return
 
     async def _repeat(
         self,
