@@ -68,7 +68,7 @@ async def find_point(
     chain = await Chain.open(shelf, base.chain)
     cut = await chain.last_cut(at_ms)
     is_promised = base in catalog.numbered.values()
-    if cut is None or not has_reached(cut.positions, base.positions) or (cut.made_ms < base.made_ms and not resumed):
+    if cut is None or not has_reached(cut.positions, base.positions) or (_predates(cut, base) and not resumed):
         if is_promised and await chain.first_after(base.positions) is None:
             raise await _beginning_damage(chain)
         return None
@@ -76,6 +76,11 @@ async def find_point(
     if first is None and is_promised:
         raise await _beginning_damage(chain)
     return None if first is None else Point(base, chain, range(first, cut.number + 1), cut)
+
+
+def _predates(cut: Header, base: Manifest) -> bool:
+    """Whether a cut that has reached a full backup is the older one. Dates count last, because a clock may be wrong."""
+    return tuple(cut.positions) == base.positions and cut.made_ms < base.made_ms
 
 
 async def _beginning_damage(chain: Chain) -> IncrementDamaged:

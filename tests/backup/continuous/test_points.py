@@ -43,6 +43,12 @@ def test_a_backup_is_used_alone_if_no_later_cut_belongs_to_it() -> None:
         assert found(shelf, catalog_of(backup(1, 1), latest), None) is None
 
 
+def test_a_backup_that_is_dated_too_late_does_not_hide_the_changes_after_it() -> None:
+    shelf = MemoryShelf().add(range(1, 10))
+    assert found(shelf, catalog_of(backup(1, 2.5)._replace(made_ms=at(3600))), None) == (1, 3, 9)
+    assert found(shelf, catalog_of(backup(1, 9)._replace(made_ms=at(9.5))), None) is None
+
+
 def test_a_new_chain_counts_from_its_first_backup() -> None:
     shelf = MemoryShelf().add(range(1, 6)).add(range(8, 15), NEW)
     assert found(shelf, catalog_of(backup(1, 1.5)), None) == (1, 2, 5)
