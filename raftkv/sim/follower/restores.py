@@ -123,6 +123,8 @@ class Restore:
         self._clock = Clock(point.cut.taken_ms / 1000 - asyncio.get_running_loop().time())
         self._is_mixed = False
         """Whether an attempt had an earlier cut. Its pages may lack a root, and it has other deadlines."""
+        self._finished_ms = 0
+        """When a client first tried to complete the restore. That request may arrive much later."""
         self._failure = ""
 
     def _hit(self, name: str) -> None:
@@ -191,6 +193,7 @@ class Restore:
                 await replay.load(point, self._base, None, Throttle(), _ignore)
                 await replay.apply(point, None, clock, Throttle(), _ignore)
                 if point.numbers == self._point.numbers:
+                    self._finished_ms = self._finished_ms or clock.now_ms()
                     await replay.finish(point, Ttls(lambda: self._age_ms), clock)
         except (RaftKVError, BackupError) as error:
             self._failure = str(error)
@@ -232,7 +235,7 @@ class Restore:
         for name in rows.keys() - without_orphans(rows).keys():
             if not (self._is_mixed and name.startswith(owners)):  # `Reap` finds those with an owner row
                 violated("RestoreLeavesNoRows", f"shard {number} has pages of an old generation")
-        source_ms = cut.cluster_time_ms + self._clock.now_ms() - cut.taken_ms
+        source_ms = cut.cluster_time_ms + self._finished_ms - cut.taken_ms
         lowest = min((unpack_value(row)[1] for row in values.values()), default=shard.revision)
         if min(shard.revision, revision_after(target.controllers.cluster_time_ms)) <= revision_after(source_ms):
             violated("RestoreRaisesVersions", f"shard {number} opens at {shard.revision}, and its source is beyond")

@@ -82,7 +82,7 @@ class Target(BackupClient):
         self.repeat_some(rng.random() < REPEATED_SHARE)
         if rng.random() < RELOADED_SHARE:
             self._load(gid)
-        if rng.random() < self.failing:
+        if rng.random() < self.failing or (gid == CONTROLLERS and self.controllers.restore.completed):
             raise Unavailable("the request may arrive later")
         return result_of(result_type)(self.apply(gid, self._machine(gid).codec.decode(command)))
 

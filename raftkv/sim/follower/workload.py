@@ -171,6 +171,8 @@ class FollowerWorkload:
                 if self._hot_shard is not None:
                     hot = (key for n in range(100 * shards) if shard_of(key := b"~h%d" % n, shards) == self._hot_shard)
                     await kv.put(rng.choice([next(hot) for _ in range(5)]), rng.randbytes(4))
+                elif self._wanted_s < math.inf:  # or a full backup may be as good as the latest cut
+                    await kv.put(PREFIX, b"")
                 elif self._cluster.workload.stopping:
                     await asyncio.sleep(POLL_S)
                 elif self._trail_bytes == ROOMY_TRAIL_BYTES and rng.random() < self._plan.clears:
