@@ -192,6 +192,8 @@ class FollowerPlan:
     writers: int = 1
     think_s: Range = (0.05, 0.25)
     clears: float = 0.03
+    new_keys: float = 0.15
+    """Share of the writes whose key is never written again, so that no later write hides a gap in a trail."""
     small_parts: float = 0.5
     losses: float = 0.5
 

@@ -54,6 +54,7 @@ _PLAN = FollowerPlan(
     fault_every_s=(60, 60),
     trail_bytes=(8000, 8000),
     roomy=0,
+    new_keys=0,
     think_s=(0.02, 0.05),
     losses=0,
 )
@@ -80,8 +81,7 @@ BUSY = replace(
     MOVING,
     name="followed, busy migrations",
     cluster=FOLLOWED.cluster,
-    workload=replace(FOLLOWED.workload, workers=12, keys=300, users_per_key=1, think_s=(0.01, 0.01), mix={"put": 1}),
-    follower=replace(MOVING.follower, writers=0, trail_bytes=(100_000, 100_000), small_parts=0),
+    follower=replace(MOVING.follower, writers=10, new_keys=1, trail_bytes=(100_000, 100_000), small_parts=0),
     disk=replace(FOLLOWED.disk, sync_ms=(20, 20)),
 )
 

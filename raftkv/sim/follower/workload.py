@@ -182,7 +182,9 @@ class FollowerWorkload:
 
     async def _change(self, kv: RaftKV, rng: random.Random, key: bytes) -> None:
         choice = rng.random()
-        if choice < 0.3:
+        if choice >= 1 - self._plan.new_keys:
+            await kv.put(key + b"/%d" % rng.getrandbits(24), b"")
+        elif choice < 0.3:
             await kv.put(key, rng.randbytes(4), ttl_s=rng.choice(TTLS_S))
         elif choice < 0.45:
             await kv.delete(key)
