@@ -21,6 +21,11 @@ SCRIPTS = {
         r"^(?:\w+ ÷ \w+: ([\d.]+) \[|beside [\w ]+: p99 ([\d.]+) ms)",
         7,
     ),
+    "continuous": (
+        ["--only=rate,latency,restore,search", "--rounds=1", "--seconds=1", "--puts=10000", "--increments=5000"],
+        r"^(?:rate|p99|increments|--key|--only|restore|search): ([\d.]+) ",
+        7,
+    ),
     "durable": (
         ["--seconds", "0.5", "--connections", "2"],
         r"^(?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms +p99 +([\d.]+) ms",
