@@ -80,8 +80,10 @@ MOVING = replace(
 BUSY = replace(
     MOVING,
     name="followed, busy migrations",
-    cluster=FOLLOWED.cluster,
-    follower=replace(MOVING.follower, writers=10, new_keys=1, trail_bytes=(100_000, 100_000), small_parts=0),
+    cluster=replace(FOLLOWED.cluster, shards=4),
+    follower=replace(
+        MOVING.follower, writers=20, think_s=(0.02, 0.2), new_keys=1, trail_bytes=(100_000, 100_000), small_parts=0
+    ),
     disk=replace(FOLLOWED.disk, sync_ms=(20, 20)),
 )
 
@@ -101,8 +103,26 @@ def trail_after_change_lists(patch: pytest.MonkeyPatch) -> None:
 
 
 def long_entries(patch: pytest.MonkeyPatch) -> None:
-    """Commands wait longer to share an entry, which does no harm."""
+    """Commands wait longer to share an entry, and the entry that installs a shard doesn't record the copied values.
+
+    Neither does harm. The second is otherwise true only of a last pass that takes several entries.
+    """
+    arrived, record = Trails.arrived, Trails.record
+    copied: dict[bytes, bytes | None] = {}
+
+    def note_copied(self: Trails, view: Overlay, shard: Shard) -> None:
+        copied.update({key: row for key, row in view.changes.items() if key.startswith(shard.value_prefix)})
+        arrived(self, view, shard)
+
+    def record_the_rest(self: Trails, view: Overlay) -> None:
+        hidden = {key: view.changes.pop(key) for key, row in copied.items() if view.changes.get(key, b"") == row}
+        copied.clear()
+        record(self, view)
+        view.changes.update(hidden)
+
     patch.setattr(writes, "SHARE_WITH_FEW_MS", 30)
+    patch.setattr(Trails, "arrived", note_copied)
+    patch.setattr(Trails, "record", record_the_rest)
 
 
 def frozen_shard_not_recorded(patch: pytest.MonkeyPatch) -> None:
