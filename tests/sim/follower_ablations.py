@@ -23,8 +23,9 @@ from raftkv.machines.commands.maintenance import RestoreRows
 from raftkv.machines.controller.restore_book import RestoreBook
 from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.results import Result
-from raftkv.machines.rows import KIND_RECEIPT, owner_id, prefix_end
+from raftkv.machines.rows import KIND_RECEIPT, KIND_VALUE, owner_id, prefix_end
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.shardkv.changes import trails
 from raftkv.machines.shardkv.changes.trails import Trail, Trails
 from raftkv.machines.shardkv.keys.collection_rows import fill_pages
 from raftkv.machines.shardkv.keys.keyspace import Keyspace, generation_in
@@ -110,8 +111,8 @@ def long_entries(patch: pytest.MonkeyPatch) -> None:
     arrived, record = Trails.arrived, Trails.record
     copied: dict[bytes, bytes | None] = {}
 
-    def note_copied(self: Trails, view: Overlay, shard: Shard) -> None:
-        copied.update({key: row for key, row in view.changes.items() if key.startswith(shard.value_prefix)})
+    def note_copied(self: Trails, view: Overlay, shard: trails.Shard) -> None:
+        copied.update({key: row for key, row in view.changes.items() if key.startswith(shard.prefix + KIND_VALUE)})
         arrived(self, view, shard)
 
     def record_the_rest(self: Trails, view: Overlay) -> None:
@@ -129,8 +130,8 @@ def frozen_shard_not_recorded(patch: pytest.MonkeyPatch) -> None:
     long_entries(patch)
     append = Trails._append
 
-    def if_served(self: Trails, view: Overlay, shard: Shard, items: list[bytes]) -> None:
-        if shard.state is ShardState.SERVING:
+    def if_served(self: Trails, view: Overlay, shard: trails.Shard, items: list[bytes]) -> None:
+        if cast(Shard, shard).state is ShardState.SERVING:
             append(self, view, shard, items)
 
     patch.setattr(Trails, "_append", if_served)
