@@ -128,8 +128,8 @@ class BackupClient(Controllers):
         command = EndChain(*NO_SESSION, self._cluster.rng.randbytes(NONCE_BYTES))
         return chain_id(await self._change("end of the continuous backup", command), command.nonce)
 
-    async def record_cut(self, chain: bytes, coverage: Coverage | None) -> ChainState:
-        return ChainState(await self._change("follower's report", RecordCut(*NO_SESSION, chain, coverage)))
+    async def record_cut(self, chain: bytes, number: int, coverage: Coverage | None) -> ChainState:
+        return ChainState(await self._change("follower's report", RecordCut(*NO_SESSION, chain, number, coverage)))
 
     async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
         return await self._change("start of the restore", RestoreBegin(*NO_SESSION, backup_id, floor_ms))

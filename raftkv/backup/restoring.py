@@ -252,7 +252,10 @@ async def check_begin(client: BackupClient, backup_id: bytes) -> bool:
     if not ShardMap.decode(standing.encoded_map).groups:
         raise BackupError("the cluster has no groups to restore into; add them with Join first")
     if standing.restore.is_on and standing.restore.backup_id != backup_id:
-        raise BackupError("another backup is being restored; resume that restore, or run `raftkv-ctl Restore --cancel`")
+        raise BackupError(
+            "another backup is being restored, or this one with another --exclude or --db; resume that restore, or run "
+            "`raftkv-ctl Restore --cancel`"
+        )
     return standing.restore.is_on
 
 

@@ -121,6 +121,8 @@ LIMITS: Final = (
     Since("machines.shardkv.changes.trails.ROW_BYTES_MAX", 8192, 6),
     Since("machines.shardkv.keys.replayed_rows.CLEARED_ROWS_MAX", 2048, 6),
     Since("machines.shardkv.keys.replayed_rows.CLEARED_BYTES_MAX", 4194304, 6),
+    Since("machines.shardkv.keys.replayed_rows.RELEASED_BYTES_MAX", 4194304, 6),
+    Since("machines.shardkv.keys.replayed_rows.RELEASED_PAGE_BYTES_MIN", 2048, 6),
     Since("machines.controller.follower_book.FOLLOWER_SILENCE_MS_MAX", 30000, 6),
     Since("protocol.limits.USERS_MAX", 10000, 2),
     Since("protocol.limits.USER_TABLE_BYTES_MAX", 8388608, 2),

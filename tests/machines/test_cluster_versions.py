@@ -116,7 +116,7 @@ min_timestamp_ms cluster_time_ms clock_ms
 6 CONTROLLER 117 RESTORE_END_AT … restore step
 6 CONTROLLER 118 BEGIN_CHAIN … nonce replaces
 6 CONTROLLER 119 END_CHAIN … nonce
-6 CONTROLLER 120 RECORD_CUT … chain coverage
+6 CONTROLLER 120 RECORD_CUT … chain last coverage
 0 COORDINATOR 33 MAP_TIME cluster_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
 2 COORDINATOR 61 USERS base_num num mode revoked_num rows names

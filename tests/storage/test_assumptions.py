@@ -68,7 +68,9 @@ def test_only_a_shards_data_is_deleted_by_range() -> None:
         "exports.py",
         *["journals.py"] * 2,
         *["keyspace.py"] * 2,
+        "replayed_rows.py",
         "shards.py",
+        "trails.py",
     ]
 
 

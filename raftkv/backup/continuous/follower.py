@@ -103,6 +103,8 @@ class Follower:
         """The loop time at which cluster time was `_cluster_ms`."""
         self._chain: bytes | None = None
         """The chain that this follower began or resumed last."""
+        self._beginning: bytes | None = None
+        """A new chain whose trails haven't all begun."""
         self._last: Header | None = None
         """The increment after which the chain goes on, or its beginning as number 0. None if a new one must begin."""
         self._durable: Header | None = None
@@ -110,6 +112,8 @@ class Follower:
         self._trimmed: dict[int, int] = {}
         self._cut: Header | None = None
         """The latest snapshot whose changes are all stored."""
+        self._may_back_up = True
+        """False from a full backup until the next cut. If the chain has broken unnoticed, no backup is its base."""
         self._catalog = Catalog("", {})
         self._pruned_for: set[bytes] = set()
         """The IDs of the full backups that there were when increments were last deleted."""
@@ -135,11 +139,10 @@ class Follower:
         self._catalog = await self._place.catalog()
         self._catalog.check_cluster((await self._client.cluster_id()).hex())
         for id in reversed(await self._place.shelf.chains()):
-            if await self._client.record_cut(id, None) is ChainState.CURRENT:
-                self._chain, chain = id, await Chain.open(self._place.shelf, id)
-                if chain.numbers:
-                    await self._resume(chain, chain.numbers[-1])
-                return
+            chain = await Chain.open(self._place.shelf, id)
+            if chain.numbers and await self._client.record_cut(id, chain.numbers[-1], None) is ChainState.CURRENT:
+                self._chain = id
+                return await self._resume(chain, chain.numbers[-1])
 
     async def _repeat(
         self,
@@ -180,22 +183,32 @@ class Follower:
         try:
             self._last, _ = await chain.read(number)
             if number == 1:
+                self._may_back_up = True
                 self._has_new_chain.set()
         except IncrementDamaged as damage:
             self._note(f"{damage.where} {damage.problem}, so a new chain begins")
             self._last = None
 
     async def _begin_chain(self) -> Header:
+        """Begin the trails of a new chain. A retry keeps its ID, unless a shard has refused that."""
+        chain = self._beginning = self._beginning or await self._next_chain()
+        try:
+            positions = await set_trails(self._kv, chain, await self._trail_limit())
+        except BadRequest:
+            self._beginning = None
+            raise
+        self._beginning, self._trimmed = None, dict(enumerate(positions))
+        return Header(increments.FORMAT, __version__, 0, chain=chain, number=0, starts=positions, positions=positions)
+
+    async def _next_chain(self) -> bytes:
         """After a lost reply the current chain isn't this follower's, but it has no reports, and so may be replaced."""
-        if self._chain is not None and await self._client.record_cut(self._chain, None) is ChainState.UNFOLLOWED:
+        if self._chain is not None and await self._client.record_cut(self._chain, 0, None) is ChainState.UNFOLLOWED:
             _check_state(ChainState.UNFOLLOWED)
         try:
-            self._chain = chain = await self._client.begin_chain(self._chain)
+            self._chain = await self._client.begin_chain(self._chain)
         except BadRequest as error:
             raise (FollowerStopped(HAS_FOLLOWER) if HAS_FOLLOWER in str(error) else error) from None
-        positions = await set_trails(self._kv, chain, await self._trail_limit())
-        self._trimmed = dict(enumerate(positions))
-        return Header(increments.FORMAT, __version__, 0, chain=chain, number=0, starts=positions, positions=positions)
+        return self._chain
 
     async def _trail_limit(self) -> int:
         return self._trail_bytes_max or max(TRAIL_BYTES_MIN, TRAILS_BYTES_MAX // await self._kv.shard_count())
@@ -209,7 +222,7 @@ class Follower:
         try:
             await self._store_snapshot(Capture(snapshot, last.chain, last.positions), last)
         except TrailBroken as broken:
-            _check_state(await self._client.record_cut(last.chain, None))
+            _check_state(await self._client.record_cut(last.chain, (self._last or last).number, None))
             self._note(f"{broken}, so a new chain begins with a full backup")
             self._last = None
         finally:
@@ -229,28 +242,25 @@ class Follower:
             if is_done := capture.is_done:
                 header.last_cut, header.rules = header.number, sorted(capture.rules)
                 if capture.users_num > last.users_num:
-                    body.users, header.users_num, header.users_at = (
-                        await capture.users(),
-                        capture.users_num,
-                        header.number,
-                    )
-                is_unchanged = not body.changes and not body.users and header.rules == last.rules
-                if (
-                    is_unchanged
-                    and last.number
-                    and last.is_cut
-                    and abs(taken_ms - last.taken_ms) < 1000 * self._schedule.idle_s
-                ):
+                    body.users = await capture.users()
+                    header.users_num, header.users_at = capture.users_num, header.number
+                if not body.changes and not body.users and self._stands_for(last, header):
                     break
             if not await self._place.shelf.create(header.chain, header.number, increments.encode(header, body)):
                 # An attempt that seemed to fail, or another follower, has stored it. That may be of a later snapshot.
                 return await self._resume(Chain(self._place.shelf, header.chain, range(0)), header.number)
             last = self._last = self._durable = header
             if header.number == 1:
+                self._may_back_up = True
                 self._has_new_chain.set()
         if self._cut is None or self._cut.chain != header.chain:
             self._has_news.set()
-        self._cut = header
+        self._cut, self._may_back_up = header, True
+
+    def _stands_for(self, last: Header, unchanged: Header) -> bool:
+        """Whether a cut without changed rows or users needn't be stored."""
+        is_recent = abs(unchanged.taken_ms - last.taken_ms) < 1000 * self._schedule.idle_s
+        return last.number > 0 and last.is_cut and last.rules == unchanged.rules and is_recent
 
     async def _trim(self) -> None:
         durable = self._durable
@@ -286,7 +296,7 @@ class Follower:
         coverage = Coverage()
         if cut is not None and cut.chain == last.chain and any(each.chain == cut.chain for each in backups):
             coverage = Coverage(cut.cluster_time_ms, backups[0].made_ms, cut.made_ms)
-        state = await self._client.record_cut(last.chain, coverage)
+        state = await self._client.record_cut(last.chain, last.number, coverage)
         if self._last is not None and self._last.chain == last.chain:  # else this follower has replaced it meanwhile
             _check_state(state)
         if cut is not None and coverage != Coverage() and self._on_restorable and self._announced != cut.chain:
@@ -302,9 +312,16 @@ class Follower:
         if last is None or not last.number:
             return
         self._catalog = await self._place.catalog()
+        if last.chain not in await self._place.shelf.chains():
+            if self._catalog.numbered and self._last is last:  # an empty place may be an unmounted file system
+                self._note(f"the increments in {self._place.shelf.place} have disappeared, so a new chain begins")
+                self._last = None
+            return
         times_ms = [each.cluster_time_ms for each in self._catalog.numbered.values() if each.chain == last.chain]
-        if not times_ms or self._cluster_time_ms() - max(times_ms) >= 1000 * self._schedule.full_backup_s:
+        is_due = not times_ms or self._cluster_time_ms() - max(times_ms) >= 1000 * self._schedule.full_backup_s
+        if is_due and self._may_back_up:
             await self._place.back_up()
+            self._may_back_up = self._last is not None and self._last.chain != last.chain
             self._catalog = await self._place.catalog()
             self._has_news.set()
         if (backups := {each.id for each in self._catalog.numbered.values()}) != self._pruned_for:

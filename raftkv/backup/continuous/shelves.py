@@ -7,7 +7,6 @@ ignore files with other names, and must never delete one.
 from __future__ import annotations
 
 import asyncio
-import errno
 import fcntl
 import os
 import re
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.backup.directory import names_in
+from raftkv.backup.errors import BackupError
 from raftkv.storage.disk import TEMPORARY_SUFFIX, OsDisk
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class DirectoryShelf:
 
     def _create(self, path: Path, content: bytes, is_first: bool) -> bool:
         if not is_first and not self._disk.is_directory(str(path.parent)):  # it may be on an unmounted file system
-            raise OSError(errno.ENOENT, "the directory has disappeared", str(path.parent))
+            raise BackupError(f"{path.parent} has disappeared: mount it, or restart the follower to begin a new chain")
         with (self._path / CREATING_LOCK).open("ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             self._disk.make_directory(str(path.parent))

@@ -285,12 +285,16 @@ class EndChain(ChainChange, tag=119):
 
 
 class RecordCut(ControlCommand, tag=120):
-    """Record what the follower of `chain` has stored. Without a `coverage`, only ask whether that chain is current."""
+    """Record what the follower of `chain` has stored. Without a `coverage`, only ask whether that chain is current.
+
+    `last` is the number of the last increment at the follower's place.
+    """
 
     permission = BACKUP
     since = 6
 
     chain: Id
+    last: Number
     coverage: Coverage | None
 
 

@@ -30,7 +30,7 @@ class FollowerBook:
     """All times are cluster times.
 
     `since_ms` is when the continuous backup began, and 0 if there is none. `reported_ms` is when the follower of the
-    current `chain` last reported, and 0 if it hasn't.
+    current `chain` last reported, and 0 if it hasn't. `last` is the number of the increment that it reported.
     """
 
     def __init__(self) -> None:
@@ -41,9 +41,10 @@ class FollowerBook:
         self.chain = NO_CHAIN
         self.since_ms = 0
         self.reported_ms = 0
+        self.last = 0
         self.coverage = Coverage()
         if row is not None:
-            self.chain, self.since_ms, self.reported_ms, coverage = msgpack.unpackb(row)
+            self.chain, self.since_ms, self.reported_ms, self.last, coverage = msgpack.unpackb(row)
             self.coverage = Coverage(*coverage)
 
     def is_live(self, now_ms: int) -> bool:
@@ -69,8 +70,10 @@ class FollowerBook:
         """Return [0, a `ChainState`]."""
         if not self.since_ms or command.chain != self.chain:
             return [OK, int(ChainState.REPLACED if self.since_ms else ChainState.UNFOLLOWED)]
+        if command.last < self.last and self.is_live(now_ms):  # its place is a stale copy of the live follower's
+            return [OK, int(ChainState.REPLACED)]
         if (coverage := command.coverage) is not None:
-            self.reported_ms = max(1, now_ms)
+            self.reported_ms, self.last = max(1, now_ms), command.last
             if coverage.cut_ms:
                 self.coverage = Coverage(min(coverage.cut_ms, now_ms), coverage.oldest_unix_ms, coverage.latest_unix_ms)
             self._save(view)
@@ -82,4 +85,4 @@ class FollowerBook:
         return [OK, chain_time_ms(self.chain)]
 
     def _save(self, view: Overlay) -> None:
-        view.put(FOLLOWER_KEY, msgpack.packb([self.chain, self.since_ms, self.reported_ms, self.coverage]))
+        view.put(FOLLOWER_KEY, msgpack.packb([self.chain, self.since_ms, self.reported_ms, self.last, self.coverage]))

@@ -79,7 +79,7 @@ class ChainState(IntEnum):
 
     CURRENT = 0
     REPLACED = 1
-    """Another follower has begun a chain."""
+    """Another follower has begun a chain, or is further in this one."""
     UNFOLLOWED = 2
 
 

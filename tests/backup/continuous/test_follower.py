@@ -10,13 +10,16 @@ import pytest
 
 from raftkv.backup.clocks import read_clock
 from raftkv.backup.continuous import increments
+from raftkv.backup.continuous.capture import Capture, set_trails
 from raftkv.backup.continuous.chains import Chain
 from raftkv.backup.continuous.follower import unfollow
 from raftkv.backup.errors import FollowerStopped
+from raftkv.client.pinned import PinnedClient
 from raftkv.machines.controller.follower_book import HAS_FOLLOWER
 from raftkv.machines.rows import KIND_TRAIL
+from raftkv.protocol.errors import BadRequest, Unavailable
 from tests.acceptance.kv_rig import Rig
-from tests.backup.continuous.following import Following
+from tests.backup.continuous.following import Following, outcome
 from tests.backup.continuous.stored import finish
 
 
@@ -200,3 +203,70 @@ def test_a_cluster_below_version_6_is_refused() -> None:
     with Rig(1, 0, shards=2, cluster_version=5) as rig:
         place = Following(rig).start()
         assert "requires cluster version 6, but the cluster has version 5" in str(place.task.result())
+
+
+def test_stale_copy_of_the_place_does_not_replace_the_follower(place: Following) -> None:
+    place.start(trail_bytes_max=4000)
+    copy = Following(place.rig)
+    copy.shelf.files, copy.backups = dict(place.shelf.files), list(place.backups)
+    for number in range(6):
+        write(place, b"%d" % number + bytes(900))
+    copy.start(trail_bytes_max=4000)
+    write(place, b"later")
+    assert str(copy.task.result()) == HAS_FOLLOWER
+    assert not place.task.done() and len(place.chains) == 1 and b"later" in place.restored()
+
+
+def lose_increments(place: Following) -> None:
+    create = place.shelf.create
+
+    async def in_existing_folder(chain: bytes, number: int, content: bytes) -> bool:
+        if number > 1 and chain not in place.chains:
+            raise OSError(errno.ENOENT, "the directory has disappeared")
+        return await create(chain, number, content)
+
+    place.shelf.files.clear()
+    place.shelf.create = in_existing_folder
+
+
+def test_deleted_increments_begin_one_new_chain(place: Following) -> None:
+    lose_increments(place.start(catalog_s=2))
+    write(place, b"a")
+    place.rig.sleep(10)
+    assert len(place.chains) == 1 and len(place.backups) == 2 and place.restored() == {b"a": b"v"}
+
+
+def test_nothing_is_written_to_a_place_that_has_disappeared(place: Following) -> None:
+    lose_increments(place.start(catalog_s=2))
+    place.backups.clear()
+    write(place, b"a")
+    place.rig.sleep(10)
+    assert not place.backups and not place.chains
+
+
+def test_chain_keeps_its_id_while_a_shard_is_unavailable(place: Following, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[bytes] = []
+
+    async def failing_at_first(kv: Any, chain: bytes, bytes_max: int) -> list[int]:
+        asked.append(chain)
+        if len(asked) < 3:
+            raise Unavailable("no leader")
+        return await set_trails(kv, chain, bytes_max)
+
+    monkeypatch.setattr("raftkv.backup.continuous.follower.set_trails", failing_at_first)
+    place.start()
+    assert asked == 3 * place.chains
+
+
+def test_position_within_an_item_is_refused(place: Following) -> None:
+    chain = place.do(place.client.begin_chain(None))
+    positions = place.do(set_trails(place.kv, chain, 1 << 20))
+
+    async def read() -> Any:
+        snapshot = await PinnedClient.take(place.kv)
+        return await Capture(snapshot, chain, [position + 1 for position in positions]).next_changes()
+
+    for number in range(8):  # so that both shards have items
+        place.do(place.kv.put(b"%d" % number, b"v"))
+    error = place.do(outcome(read()))
+    assert isinstance(error, BadRequest) and "no item of the trail" in str(error)

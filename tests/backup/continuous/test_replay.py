@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from raftkv.backup.clocks import Ttls, floor_of, read_clock
 from raftkv.backup.contents import Contents
-from raftkv.backup.continuous import increments
+from raftkv.backup.continuous import increments, replay
 from raftkv.backup.continuous.points import Point
 from raftkv.backup.continuous.replay import Replay
 from raftkv.backup.restoring import wait_until_open
 from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.machines.collections import operations as op
-from raftkv.machines.shardkv.keys import clearing
+from raftkv.machines.shardkv.keys import clearing, replayed_rows
 from tests.acceptance.kv_rig import Rig
 from tests.backup.continuous.following import Following, outcome, pairs_in
 from tests.backup.simulated import Meddling, interrupt
@@ -91,3 +91,43 @@ def test_ttls_survive_a_jump_of_the_followers_cluster_time(source: Source) -> No
         assert 67 < target.do(target.kv.get(b"expiring")).ttl_s < 70
         target.do(target.back_up())
         assert pairs_in(target.backups[0]) == expected
+
+
+def test_long_key_of_a_collection_counts_towards_the_size_of_a_batch() -> None:
+    key = b"k" * 8192
+    with Rig(1, 0, shards=1) as rig:
+        place = Following(rig)
+        place.do(Collections(place.kv).operate(key, [[op.LIST_PUSH, 0, *[bytes(900)] * 100]]))
+        place.start()
+        place.do(place.kv.put(b"later", b"v"))
+        rig.sleep(1.1)
+        base, point = place.point()
+    batches = list(replay._base_batches(base, point.cut, replay.Progress(), None, 50_000))
+    assert sum(len(batch.items.pages) for batch in batches) > 20
+    assert max(batch.size_bytes for batch in batches) < 50_000 + 2 * len(key)
+
+
+def test_clearing_collections_deletes_a_bounded_number_of_pages_per_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clearing, "FEW_KEYS_MAX", 0)
+    monkeypatch.setattr(replayed_rows, "RELEASED_BYTES_MAX", 20 * replayed_rows.RELEASED_PAGE_BYTES_MIN)
+    with Rig(1, 0, shards=1) as rig:
+        place = Following(rig)
+        for number in range(10):
+            place.do(Collections(place.kv).operate(b"l%d" % number, [[op.LIST_PUSH, 0, *[bytes(900)] * 15]]))
+        place.start()
+        place.do(place.kv.clear_shard(0, b"l"))
+        rig.sleep(1.1)
+        base, point = place.point()
+    deleted, clear = [], replayed_rows.ReplayedRows.clear
+
+    def counting(self: Any, view: Any, shard: Any, command: Any) -> bytes:
+        resume = clear(self, view, shard, command)
+        deleted.append(sum(row is None for row in view.changes.values()))
+        return resume
+
+    monkeypatch.setattr(replayed_rows.ReplayedRows, "clear", counting)
+    with Rig(1, 0, shards=1) as rig:
+        target = Following(rig)
+        target.do(restore(target, base, point, Throttle()))
+        assert not [key for key in rig.rows(rig.leader()) if key[:1] == b"s" and key[15:16] in b"kxy"]
+    assert len(deleted) >= 5 and max(deleted) <= 30

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv.backup.continuous.shelves import BucketShelf, DirectoryShelf, Shelf, name_of
+from raftkv.backup.errors import BackupError
 from tests.backup.continuous.stored import CHAIN, NEW, OLD, finish
 
 FOREIGN = ["-", "0000000000010", "00000000003", "000000000004.bak", "notes", "٠٠٠٠٠٠٠٠٠٠٠٩"]
@@ -80,7 +81,7 @@ def test_a_chain_does_not_go_on_in_a_directory_that_has_disappeared(tmp_path: Pa
     shelf = DirectoryShelf(tmp_path)
     asyncio.run(shelf.create(OLD, 1, b"first"))
     shutil.rmtree(tmp_path / "changes")
-    with pytest.raises(OSError, match="the directory has disappeared"):
+    with pytest.raises(BackupError, match="has disappeared: mount it"):
         asyncio.run(shelf.create(OLD, 2, b"second"))
     assert not (tmp_path / name_of(OLD, 2)).parent.exists()
 

@@ -36,7 +36,7 @@ class Followed(Controllers):
         return chain_id(time_ms, nonce)
 
     def report(self, chain: bytes, coverage: Any = (0, 0, 0)) -> ChainState:
-        return ChainState(self.send(op.RECORD_CUT, chain, coverage)[1])
+        return ChainState(self.send(op.RECORD_CUT, chain, 1, coverage)[1])
 
 
 def test_ids_increase_even_within_one_millisecond() -> None:
@@ -85,7 +85,7 @@ def test_unfollowing_ends_a_live_chain_and_lets_another_begin() -> None:
 
 def test_the_commands_need_cluster_version_6() -> None:
     controllers = Followed(TRAILS_VERSION - 1)
-    for command in ((op.BEGIN_CHAIN, LOW, None), (op.END_CHAIN, LOW), (op.RECORD_CUT, chain_id(1), None)):
+    for command in ((op.BEGIN_CHAIN, LOW, None), (op.END_CHAIN, LOW), (op.RECORD_CUT, chain_id(1), 1, None)):
         assert "requires cluster version 6" in controllers.send(*command)[1]
     assert b"gj" not in controllers.engine.rows
 
@@ -95,6 +95,6 @@ def test_malformed_reports_never_raise() -> None:
     chain, codes = controllers.begin(), set()
     for _ in range(300):
         coverage = [rng.choice([7, 7, junk(rng)]) for _ in range(rng.randrange(5))]
-        codes.add(controllers.send(op.RECORD_CUT, chain, rng.choice([coverage, junk(rng)]))[0])
+        codes.add(controllers.send(op.RECORD_CUT, chain, 1, rng.choice([coverage, junk(rng)]))[0])
         assert all(type(each) is int and each >= 0 for each in controllers.book.coverage)
     assert codes == {OK, BAD_REQUEST}

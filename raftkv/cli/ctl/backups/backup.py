@@ -117,6 +117,11 @@ class Destination(ABC):
 
     def _to_keep(self, catalog: Catalog, new: Manifest) -> int | None:
         keep = self._call.get(KEEP)
+        if keep and new.chain and not self._is_following:
+            noter(self._session, self._call)(
+                "this place has a continuous backup, which can't restore times before the oldest backup that --keep "
+                "leaves; omit --keep to leave the retention to the follower"
+            )
         return backups_to_keep(catalog, new, int(keep * DAY_S * 1000)) if keep and self._is_following else keep
 
     @contextmanager

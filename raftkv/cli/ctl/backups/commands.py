@@ -96,9 +96,9 @@ BACKUP = Command(
     "lacks are transferred, so the same command also resumes an interrupted backup.\n"
     "All groups send at once, and --rate limits their total.\n"
     "A stream is always a full backup: set -o pipefail; raftkv-ctl backup - | zstd > all.tar.zst\n"
-    "--follow stores the changes every second, and makes a full backup at first and then daily; --rate limits only\n"
-    "those. It prints a line for each, and one once PLACE can be restored. After a stop, the same command continues\n"
-    "without a gap, because the shards keep recording until --unfollow. Run one follower per cluster.",
+    "With --follow, it stores the changes every second, and makes a full backup at first and then daily; --rate\n"
+    "limits only those. It prints a line for each, and one once PLACE can be restored. After a stop, the same\n"
+    "command continues without a gap, because the shards keep recording until --unfollow. Run only one follower.",
     (
         "Backup /backups/kv",
         "Backup /backups/kv --keep 7 --rate 20M",

@@ -23,6 +23,7 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.shardkv.changes.trails import CLEARED, LENGTH_BYTES, position_of, rows_after
 from raftkv.machines.users import table_number
+from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.replies.trails import Changes, Pages
 
 if TYPE_CHECKING:
@@ -61,9 +62,9 @@ class Collector:
                 key = self._keys[owner] = self._collections.key_of(self._rows, self._shard, owner)
                 if key is not None:
                     self.changes.pages[key] = Pages(generation, {})
-                    self.size_bytes += len(key)
             if (key := self._keys[owner]) is not None:
                 self.changes.pages[key].rows[number] = row
+                self.size_bytes += len(key)  # a restore sends the key with each page
 
     def add_cleared(self, item: bytes) -> None:
         start = len(CLEARED) + LENGTH_BYTES
@@ -72,13 +73,17 @@ class Collector:
 
 
 def items_from(rows: RowSource, shard: Shard, position: int) -> Iterator[bytes]:
-    """Yield the items of the shard's trail from `position` on."""
+    """Yield the items of the shard's trail from `position` on; none unless an item begins there."""
     for row_key, row in rows.scan(*rows_after(shard, position)):
-        at = max(0, position - (position_of(row_key) - len(row)))
-        while at + LENGTH_BYTES < len(row):
+        at, skipped = 0, position - (position_of(row_key) - len(row))
+        while at < len(row):
             start = at + LENGTH_BYTES
-            at = start + (row[at] << 8 | row[at + 1])
-            yield row[start:at]
+            end = start + (row[at] << 8 | row[at + 1])
+            if at >= skipped:
+                yield row[start:end]
+            elif end > skipped:
+                return
+            at = end
 
 
 def read_trails(shards: Shards, collections: CollectionRows, rows: RowSource, request: ReadTrails) -> list[Any]:
@@ -106,6 +111,8 @@ def read_trails(shards: Shards, collections: CollectionRows, rows: RowSource, re
                 trail_bytes_left -= LENGTH_BYTES + len(item)
                 if trail_bytes_left <= 0 or collector.size_bytes >= bytes_left:
                     break
+            if not seen and not collector.changes.cleared:
+                raise BadRequest(f"no item of the trail of shard {number} begins at position {position}")
             bytes_left -= collector.size_bytes
             encoded = encode(collector.changes)
         pages.append([number, position, shard.trail.end, max(0, shards.clock_ms(shard)), encoded])

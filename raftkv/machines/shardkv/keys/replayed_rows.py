@@ -6,7 +6,6 @@ in the expiry index, and the pages of its old generation.
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING, Final, final
 
 import msgpack
@@ -27,6 +26,10 @@ if TYPE_CHECKING:
 CLEARED_ROWS_MAX: Final = 2_048
 CLEARED_BYTES_MAX: Final = 4 * 1024 * 1024
 """The maximum number and total size of the rows that one `RestoreClear` examines."""
+RELEASED_BYTES_MAX: Final = 4 * 1024 * 1024
+RELEASED_PAGE_BYTES_MIN: Final = 2 * 1024
+"""The size of the old pages that one command deletes, and the least that each counts. A `RestoreClear` ends there. A
+`RestoreRows` leaves the others as orphans, which are reaped once the shard is open."""
 
 
 @final
@@ -40,6 +43,7 @@ class ReplayedRows:
         self._shards = shards
         self._keyspace = keyspace
         self.plain: set[int] = set()
+        self._released_bytes = 0
 
     def store(self, view: Overlay, command: RestoreRows, version: int) -> bool:
         """Return False, and store nothing, if a key belongs to another group."""
@@ -48,6 +52,7 @@ class ReplayedRows:
         others = [key for key, _, _ in command.pages] + [key for key, _, _ in command.receipts]
         if not here.keys() >= {*numbers, *[shard_of(key, count) for key in others]}:
             return False
+        self._released_bytes = 0
         for position, (key, value, kind, expires_ms) in enumerate(command.values):
             shard = here[numbers[position]]
             if command.step and shard.number not in self.plain:  # the backup itself has each key once
@@ -68,9 +73,10 @@ class ReplayedRows:
     def clear(self, view: Overlay, shard: Shard, command: RestoreClear) -> bytes:
         """Delete some of the keys. Return the key at which to continue, or nothing at the end of the range."""
         sources, size_bytes = set(command.source_shards), 0
+        self._released_bytes = 0
         for count, (row_key, row) in enumerate(self._keyspace.rows(view, shard, b"", command.low, command.high)):
             key = key_of(shard, row_key)
-            if count == CLEARED_ROWS_MAX or size_bytes >= CLEARED_BYTES_MAX:
+            if count == CLEARED_ROWS_MAX or size_bytes >= CLEARED_BYTES_MAX or self._is_spent():
                 return key
             size_bytes += len(row_key) + len(row)
             if shard_of(key, command.source_count) in sources:
@@ -82,17 +88,23 @@ class ReplayedRows:
     def _release(self, view: Overlay, shard: Shard, key: bytes, generation: int) -> None:
         """Delete what depends on the key's row. Its pages stay if the next row has the same `generation`."""
         old_generation = self._keyspace.unschedule(view, shard, key)
-        if old_generation in (0, generation):
+        if old_generation in (0, generation) or self._is_spent():
             return
         owner = owner_id(key, old_generation)
         view.delete(shard.prefix + KIND_OWNER + owner)
         start = shard.prefix + KIND_PAGE + owner
-        row_keys = [row_key for row_key, _ in islice(view.scan(start, prefix_end(start)), REAPED_PAGES_MAX)]
-        if len(row_keys) == REAPED_PAGES_MAX:  # each range delete slows the engine down
-            view.delete_range(start, prefix_end(start))
-        else:
-            for row_key in row_keys:
-                view.delete(row_key)
+        row_keys: list[bytes] = []
+        for row_key, page in view.scan(start, prefix_end(start)):
+            if len(row_keys) == REAPED_PAGES_MAX or self._is_spent():  # each range delete slows the engine down
+                view.delete_range(start, prefix_end(start))
+                return
+            row_keys.append(row_key)
+            self._released_bytes += max(len(page), RELEASED_PAGE_BYTES_MIN)
+        for row_key in row_keys:
+            view.delete(row_key)
+
+    def _is_spent(self) -> bool:
+        return self._released_bytes >= RELEASED_BYTES_MAX
 
     def requeue_receipts(self, view: Overlay, shard: Shard) -> None:
         """Have the next `Purge` put back the elements of a reopened shard's receipts: their gateways are gone."""

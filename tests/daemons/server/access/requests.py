@@ -219,7 +219,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (BACKUPS, control(op.BACKED_UP, 1)),
         (BACKUPS, control(op.BEGIN_CHAIN, bytes(8), None)),
         (BACKUPS, control(op.END_CHAIN, bytes(8))),
-        (BACKUPS, control(op.RECORD_CUT, TXID, [1, 2, 3])),
+        (BACKUPS, control(op.RECORD_CUT, TXID, 1, [1, 2, 3])),
         (BACKUPS, write(op.SET_TRAIL, TXID, 0)),
         (BACKUPS, write(op.TRIM_TRAIL, TXID, 1)),
         (BACKUPS, read(ReadOp.TRAILS, TXID, [[0, 1]], 99)),
