@@ -128,7 +128,7 @@ def cancelled_restore_stays(patch: pytest.MonkeyPatch) -> None:
 
 
 def groups_open_at_the_first_mark(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RestoreBook, "mark", lambda self, view, command: self.end(view, command.restore, True, 0))
+    patch.setattr(RestoreBook, "mark", lambda self, view, command: self.end(view, command.restore, True, 0, 0))
 
 
 def ttls_resume(patch: pytest.MonkeyPatch) -> None:
