@@ -42,6 +42,8 @@ TRIMMED_BYTES_MIN: Final = 1 << 20
 """A trim is a range delete, which slows the engine down. So it waits for this size, or a fourth of the limit."""
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 2.0
+REFUSED_LOGINS_MAX: Final = 3
+"""`auth on` fails the requests in flight even if the login is valid, so only repeated refusals end the follower."""
 QUIET_S: Final = 5.0
 """The user is told of a task that has been failing for longer."""
 _STOPPED: Final = {
@@ -153,22 +155,26 @@ class Follower:
         retry_s_max: float = RETRY_S_MAX,
     ) -> None:
         """Run `work` at an interval, and also when `wake` is set. Tell the user once of each reason why it fails."""
-        wake = wake or asyncio.Event()
+        wake, refusals = wake or asyncio.Event(), 0
         retry_s, succeeded_s, told = RETRY_S_MIN, self._loop.time(), set[str]()
         while True:
             began_s = self._loop.time()
             wake.clear()
             try:
                 await work()
-            except (FollowerStopped, NewerRelease, Denied, NotAuthenticated):
+            except (FollowerStopped, NewerRelease, Denied):
                 raise
             except (BackupError, OSError, RaftKVError) as error:
+                refusals = refusals + 1 if isinstance(error, NotAuthenticated) else 0
+                if refusals == REFUSED_LOGINS_MAX:
+                    raise
                 if self._loop.time() - succeeded_s >= QUIET_S and (kind := type(error).__name__) not in told:
                     told.add(kind)
                     self._note(f"{what} failed, and is retried: {error}")
                 await asyncio.sleep(retry_s)
                 retry_s = min(2 * retry_s, retry_s_max)
                 continue
+            refusals = 0
             if told:
                 self._note(f"{what} works again")
             with suppress(TimeoutError):
