@@ -7,7 +7,9 @@ time can't replace them: it stops while the controllers have no leader, and each
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from statistics import median_high
 from typing import cast
 
@@ -27,6 +29,9 @@ SKEW_MS_MAX = 1_000
 ASKED_AT_ONCE = 64
 TIMEOUT_SHARE = 0.25
 """The share of the client's timeout in which a daemon must report its clock."""
+ROUND_TRIP_S_MAX = 0.05
+READINGS_MAX = 3
+"""A reading is behind by the delay of its reply, which would date a backup too early. So a slow one is repeated."""
 
 
 class Clock:
@@ -50,21 +55,25 @@ async def read_clock(client: BackupClient, addresses: Iterable[str] = ()) -> Clo
     loop = asyncio.get_running_loop()
     if not (asked := set(addresses)):
         asked = {at for group in (await client.query()).groups.values() for at in group} | set(client.addresses)
-    ahead_s: list[float] = []
+    ahead_s: dict[str, float] = {}
 
     async def ask(address: str) -> bool:
-        try:
+        has_answered = False
+        with suppress(RaftKVError, TimeoutError):
             async with asyncio.timeout(client.timeout_s * TIMEOUT_SHARE):
-                health = cast("HealthReply", await client.health_of(address))
-        except (RaftKVError, TimeoutError):
-            return False
-        if "unix_ms" in health:
-            ahead_s.append(health["unix_ms"] / 1000 - loop.time())
-        return True
+                for _ in range(READINGS_MAX):
+                    asked_s = loop.time()
+                    health, has_answered = cast("HealthReply", await client.health_of(address)), True
+                    if "unix_ms" not in health:
+                        break
+                    ahead_s[address] = max(health["unix_ms"] / 1000 - loop.time(), ahead_s.get(address, -math.inf))
+                    if loop.time() - asked_s <= ROUND_TRIP_S_MAX:
+                        break
+        return has_answered
 
     if not any(await gather_ordered(map(ask, sorted(asked)), ASKED_AT_ONCE)):
         raise Unavailable("no daemon reports its wall clock in time")
-    return Clock(median_high(ahead_s or [wall_clock()() - loop.time()]))
+    return Clock(median_high(ahead_s.values() or [wall_clock()() - loop.time()]))
 
 
 def dated_after(manifest: Manifest, earlier: Iterable[Manifest]) -> Manifest:

@@ -178,6 +178,21 @@ def test_one_wrong_daemon_is_outvoted() -> None:
     assert clock_of({"unix_ms": 10**13}, {"unix_ms": 5_000}, {}, {"unix_ms": 4_000}) == pytest.approx(5_000, abs=1)
 
 
+@pytest.mark.parametrize(("delays_s", "behind_ms"), [([0.9, 0.01], 10), ([0.9, 0.2, 0.4], 200), ([0.9, 60], 900)])
+def test_a_delayed_reading_is_repeated(delays_s: list[float], behind_ms: int) -> None:
+    async def read() -> float:
+        async def health_of(_: str) -> dict[str, float]:
+            unix_ms = 1000 * loop.time()
+            await asyncio.sleep(next(delays))
+            return {"unix_ms": unix_ms}
+
+        loop, delays = asyncio.get_running_loop(), iter(delays_s)
+        clock = await read_clock(Mock(timeout_s=10, health_of=health_of), ["a"])
+        return 1000 * loop.time() - clock.now_ms()
+
+    assert run_virtual(read()) == pytest.approx(behind_ms, abs=2)
+
+
 def test_the_command_supplies_the_clock_if_all_daemons_are_old(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.backup.clocks.wall_clock", lambda: lambda: 7.0)
     assert clock_of({}, {}) == pytest.approx(7_000, abs=1)

@@ -29,6 +29,12 @@ def backups_to_keep(catalog: Catalog, new: Manifest, keep_ms: int) -> int:
     return len(earlier) + 1
 
 
+def backups_of_follower(catalog: Catalog, new: Manifest) -> int:
+    """Return how many of the last backups the place's follower needs for its period; 0 if none has set a period."""
+    keep_ms = next((each.keep_ms for each in (new, *reversed(catalog.numbered.values())) if each.keep_ms), 0)
+    return keep_ms and backups_to_keep(catalog, new, keep_ms)
+
+
 async def prune_increments(shelf: Shelf, catalog: Catalog, current: bytes) -> int:
     """Delete the increments from before the oldest numbered backup, and return their number.
 

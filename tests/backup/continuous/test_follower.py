@@ -17,7 +17,7 @@ from raftkv.backup.errors import FollowerStopped
 from raftkv.client.pinned import PinnedClient
 from raftkv.machines.controller.follower_book import HAS_FOLLOWER
 from raftkv.machines.rows import KIND_TRAIL
-from raftkv.protocol.errors import BadRequest, Unavailable
+from raftkv.protocol.errors import BadRequest, NotAuthenticated, Unavailable
 from tests.acceptance.kv_rig import Rig
 from tests.backup.continuous.following import Following, outcome
 from tests.backup.continuous.stored import finish
@@ -256,6 +256,26 @@ def test_chain_keeps_its_id_while_a_shard_is_unavailable(place: Following, monke
     monkeypatch.setattr("raftkv.backup.continuous.follower.set_trails", failing_at_first)
     place.start()
     assert asked == 3 * place.chains
+
+
+@pytest.mark.parametrize(("refusals", "goes_on"), [(1, True), (2, True), (3, False)])
+def test_only_repeated_refusals_of_the_login_end_the_follower(
+    place: Following, monkeypatch: pytest.MonkeyPatch, refusals: int, goes_on: bool
+) -> None:
+    async def refused_at_first(kv: Any) -> PinnedClient:
+        if errors:
+            raise errors.pop()
+        return await take(kv)
+
+    take, errors = PinnedClient.take, [NotAuthenticated("authentication has been turned on")] * refusals
+    place.start()
+    monkeypatch.setattr(PinnedClient, "take", refused_at_first)
+    write(place, b"a")
+    place.rig.sleep(2)
+    if goes_on:
+        assert not place.task.done() and place.restored() == {b"a": b"v"}
+    else:
+        assert isinstance(place.task.result(), NotAuthenticated)
 
 
 def test_position_within_an_item_is_refused(place: Following) -> None:

@@ -7,7 +7,7 @@ import pytest
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.continuous import retention
 from raftkv.backup.continuous.points import find_point
-from raftkv.backup.continuous.retention import backups_to_keep, prune_increments
+from raftkv.backup.continuous.retention import backups_of_follower, backups_to_keep, prune_increments
 from tests.backup.continuous.stored import CHAIN, NEW, OLD, MemoryShelf, at, backup, catalog_of, finish, positions_at
 
 
@@ -34,6 +34,14 @@ def test_the_kept_backups_cover_the_period_however_many_there_are(seconds: list[
 @pytest.mark.parametrize("jump", [{"made_ms": at(10**6)}, {"cluster_time_ms": 10**9}])
 def test_a_jump_of_one_clock_deletes_no_backup(jump: dict[str, int]) -> None:
     assert backups_to_keep(catalog_of(backup(1, 10), backup(2, 11)), backup(3, 12)._replace(**jump), 20_000) == 3
+
+
+def test_a_followers_period_holds_until_its_last_backup_is_gone() -> None:
+    first, second = backup(1, 10)._replace(keep_ms=90_000), backup(2, 20)._replace(keep_ms=20_000)
+    manual = [backup(3, 30), backup(4, 40)]
+    assert backups_of_follower(catalog_of(first, second, *manual), backup(5, 45)) == 4
+    assert backups_of_follower(catalog_of(first, second, *manual), backup(5, 45)._replace(keep_ms=1_000)) == 2
+    assert backups_of_follower(catalog_of(*manual), backup(5, 45)) == 0
 
 
 def test_every_time_since_the_oldest_numbered_backup_stays_restorable(monkeypatch: pytest.MonkeyPatch) -> None:

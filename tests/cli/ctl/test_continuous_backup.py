@@ -241,6 +241,12 @@ def test_a_manual_backup_has_a_chain_only_beside_its_increments(copy, source, tm
         assert bool(Directory(path).latest().chain) == (path == copy)
 
 
+def test_a_manual_backup_keeps_the_followers_period(copy, source):
+    ran = ctl(source, f"backup {copy} --keep 1")
+    assert ran.code == 0 and "2 backups are kept instead of 1" in ran.err
+    assert [each.keep_ms for each in Directory(copy).catalog().numbered.values()] == [86_400_000, 0]
+
+
 def test_a_follower_resumes_without_a_full_backup_until_it_is_unfollowed(target, tmp_path):
     with follower(target, tmp_path) as run:
         assert "backup-000001.json: 0 keys" in run.stdout.readline()

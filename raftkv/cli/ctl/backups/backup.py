@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.clocks import dated_after
 from raftkv.backup.continuous.points import tied_to
-from raftkv.backup.continuous.retention import backups_to_keep
+from raftkv.backup.continuous.retention import backups_of_follower
 from raftkv.backup.continuous.shelves import BucketShelf, DirectoryShelf, Shelf
 from raftkv.backup.directory import Advance, Directory
 from raftkv.backup.errors import BackupError, BackupInProgress, RestoreInProgress
@@ -108,6 +108,8 @@ class Destination(ABC):
                 f"the clocks show {instant.manifest.made}, which is before the previous backup, so this one is dated "
                 f"{manifest.made}; correct the clocks, or back up to a new place if they are right"
             )
+        if self._is_following:
+            manifest = manifest._replace(keep_ms=int(self._call.get(KEEP, 0) * DAY_S * 1000))
         return instant._replace(manifest=await tied_to(self.shelf, manifest))
 
     def _progress(self, instant: Instant) -> AbstractContextManager[Advance]:
@@ -116,13 +118,18 @@ class Destination(ABC):
         return byte_progress("Backup", instant.manifest.size_bytes)
 
     def _to_keep(self, catalog: Catalog, new: Manifest) -> int | None:
-        keep = self._call.get(KEEP)
-        if keep and new.chain and not self._is_following:
+        """Return how many of the last backups --keep leaves. A manual backup never shortens a follower's period."""
+        if not (keep := self._call.get(KEEP)):
+            return None
+        needed = backups_of_follower(catalog, new)
+        if self._is_following:
+            return needed
+        if needed > keep:
             noter(self._session, self._call)(
-                "this place has a continuous backup, which can't restore times before the oldest backup that --keep "
-                "leaves; omit --keep to leave the retention to the follower"
+                f"{count(needed, 'backup')} are kept instead of {keep}, because the continuous backup in this place "
+                "needs them for the days of its own --keep"
             )
-        return backups_to_keep(catalog, new, int(keep * DAY_S * 1000)) if keep and self._is_following else keep
+        return max(keep, needed)
 
     @contextmanager
     def _retention(self, advise: Advise, manifest: str) -> Iterator[None]:

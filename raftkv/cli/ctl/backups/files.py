@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from raftkv.cli.interpreter.session import Session
 
 YIELD_EVERY = 1_024
-"""`count_contents` yields to the event loop after this many keys or pages, so that Ctrl-C can cancel it."""
+YIELD_BYTES = 256 << 10
+"""`count_contents` yields to the event loop after this many keys or bytes, for Ctrl-C and the renewal of a lease."""
 _BUCKET_URL = re.compile(r"(?i:s3)://([A-Za-z0-9][A-Za-z0-9._-]*)((?:/[^/?]+)*)/?")
 
 
@@ -94,17 +95,19 @@ async def count_contents(
     contents: Contents, pairs: Iterator[tuple[int, Saved]] | None = None, *, has_bar: bool = True
 ) -> tuple[int, int, int]:
     """Read all or some `pairs` with their pages. Return the numbers of keys, of expiring keys, and of bytes."""
-    keys = expiring = size_bytes = 0
+    keys = expiring = size_bytes = yielded_bytes = 0
     with progress("Checking", len(contents.manifest.places), counted=False, wanted=has_bar) as show:
         for keys, (shard, pair) in enumerate(pairs or contents.pairs(), 1):
             expiring += bool(pair.left_ms)
             size_bytes += len(pair.key) + len(pair.value)
             if isinstance(pair, SavedCollection):
-                for pages, (_, page) in enumerate(pair.pages(), 1):
+                for _, page in pair.pages():
                     size_bytes += len(page)
-                    if pages % YIELD_EVERY == 0:
+                    if size_bytes - yielded_bytes >= YIELD_BYTES:
+                        yielded_bytes = size_bytes
                         await asyncio.sleep(0)
-            if keys % YIELD_EVERY == 0:
+            if keys % YIELD_EVERY == 0 or size_bytes - yielded_bytes >= YIELD_BYTES:
+                yielded_bytes = size_bytes
                 show(shard, count(keys, "key"))
                 await asyncio.sleep(0)
     return keys, expiring, size_bytes
