@@ -1,10 +1,10 @@
 """Measure what a continuous backup costs, and how fast it is restored.
 
-    python -m bench.continuous [--only rate,latency,restore,search,requests] [--rounds 4] [--seconds 4] [--puts 1000000]
+    python -m bench.continuous [--only rate,latency,restore,search,requests] [--rounds 8] [--seconds 2] [--puts N]
 
 The source is one group of three replicas, and the load is that of `bench.native`: puts of 100-byte values.
 
-rate      the rate of 64 connections' puts, in rounds with and without a follower
+rate      the rate of 64 connections' puts, in two clusters that take turns, of which one has a follower
 latency   their p99 in such rounds, in an open loop at a third of the full rate
 restore   follows `--puts` puts of almost as many different keys; then restores all of them, a tenth, and one
 search    finds random times among the increments of a week, in a directory
@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from bench.common import cpu_s, ctl, key_of, parser_of, temporary_cluster
 from bench.native import Workload
-from bench.timeline import Latency
+from bench.timeline import Done, Latency
 from raftkv import __version__
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.continuous import increments
@@ -52,6 +52,7 @@ HOT_KEYS = 100_000
 SPREAD = 10
 """The restored chain's puts go to this many times as many keys, so that few of them overwrite another."""
 WARM_UP_S = 1.0
+FILLING_S = 5.0
 WEEK_S = 604_800
 SEARCHES = 5
 SHARDS = 10
@@ -93,11 +94,27 @@ def increments_in(path: Path) -> list[Path]:
 
 
 class Round(NamedTuple):
-    """`cpu_us` is that of all daemons, per put."""
+    """The requests that were due in `seconds`, and the CPU time of all daemons."""
 
-    rate: float
-    latency: Latency
-    cpu_us: float
+    requests: list[Done]
+    seconds: float
+    cpu_s: float
+
+    @classmethod
+    def sum(cls, rounds: Sequence[Round]) -> Round:
+        requests = [request for each in rounds for request in each.requests]
+        return cls(requests, sum(each.seconds for each in rounds), sum(each.cpu_s for each in rounds))
+
+    @property
+    def rate(self) -> float:
+        return len(self.requests) / self.seconds
+
+    @property
+    def p99_ms(self) -> float:
+        return Latency.of(self.requests).p99_ms
+
+    def __str__(self) -> str:
+        return f"{self.rate:,.0f}/s, p99 {self.p99_ms:.1f} ms, {1e6 * self.cpu_s / len(self.requests):.0f} µs of CPU"
 
 
 def put_for(cluster: Cluster, seconds: float, rate: float | None = None) -> Round:
@@ -108,45 +125,43 @@ def put_for(cluster: Cluster, seconds: float, rate: float | None = None) -> Roun
         ended_s, used_s = time.monotonic(), cpu_s(cluster.processes) - before_s
     if puts.errors:
         print(f"errors: {dict(puts.errors)}")
-    latency = Latency.of(puts.due((began_s, ended_s)))
-    return Round(latency.requests / (ended_s - began_s), latency, 1e6 * used_s / max(1, latency.requests))
+    return Round(puts.due((began_s, ended_s)), ended_s - began_s, used_s)
 
 
 def alternate(
-    cluster: Cluster, folder: Path, options: argparse.Namespace, rate: float | None = None
-) -> Iterator[tuple[Round, Round]]:
-    """Yield pairs of rounds without and with a follower. Their order alternates, which cancels a drift."""
+    clusters: tuple[Cluster, Cluster], folder: Path, options: argparse.Namespace, rate: float | None = None
+) -> tuple[Round, Round]:
+    """Load two clusters in turn, and return the sums of the rounds without and with a follower.
 
-    def followed() -> Round:
-        with tempfile.TemporaryDirectory(dir=folder) as path, following_into(cluster, Path(path)):
-            return put_for(cluster, options.seconds, rate)
+    The rounds are short, because the machine's speed drifts. Each cluster has the follower for half of them, because
+    equal clusters can differ in speed. It isn't started anew for each round: its full backup would put the engine's
+    flushes at the same point of every round, and those decide the p99.
+    """
+    without: list[Round] = []
+    with_follower: list[Round] = []
+    for plain, followed in (clusters, clusters[::-1]):
+        with tempfile.TemporaryDirectory(dir=folder) as path, following_into(followed, Path(path)):
+            for number in range(options.rounds):
+                for cluster, rounds in [(plain, without), (followed, with_follower)][:: -1 if number % 2 else 1]:
+                    rounds.append(put_for(cluster, options.seconds, rate))
+    sums = Round.sum(without), Round.sum(with_follower)
+    print("  without: {}; with: {}".format(*sums), flush=True)
+    return sums
 
-    for number in range(options.rounds):
-        first = followed() if number % 2 else None
-        plain = put_for(cluster, options.seconds, rate)
-        pair = plain, first or followed()
-        texts = (f"{each.rate:,.0f}/s, p99 {each.latency.p99_ms:.1f} ms, {each.cpu_us:.0f} µs of CPU" for each in pair)
-        print("  without: {}; with: {}".format(*texts), flush=True)
-        yield pair
 
-
-def ratios_text(ratios: Sequence[float]) -> str:
-    return f"{statistics.median(ratios):.2f} × [{min(ratios):.2f} to {max(ratios):.2f}]"
-
-
-def rate(cluster: Cluster, folder: Path, options: argparse.Namespace) -> float:
+def measure_costs(folder: Path, options: argparse.Namespace, parts: set[str]) -> float:
     """Return the full rate without a follower."""
-    pairs = list(alternate(cluster, folder, options))
-    full_rate = statistics.median(plain.rate for plain, _ in pairs)
-    ratios = [followed.rate / plain.rate for plain, followed in pairs]
-    print(f"rate: {ratios_text(ratios)} of {full_rate:,.0f} puts/s (target 0.8, goal 0.9)", flush=True)
+    with temporary_cluster(folder, coordinators=3) as first, temporary_cluster(folder, coordinators=3) as second:
+        full_rate = Round.sum([put_for(cluster, FILLING_S) for cluster in (first, second)]).rate
+        if "rate" in parts:
+            without, with_follower = alternate((first, second), folder, options)
+            full_rate = without.rate
+            print(f"rate: {with_follower.rate / full_rate:.2f} × of {full_rate:,.0f} puts/s (target 0.8, goal 0.9)")
+        if "latency" in parts:
+            without, with_follower = alternate((first, second), folder, options, full_rate / 3)
+            ratio = with_follower.p99_ms / without.p99_ms
+            print(f"p99: {ratio:.2f} × at {full_rate / 3:,.0f} puts/s (target 2, goal 1.2)", flush=True)
     return full_rate
-
-
-def latency(cluster: Cluster, folder: Path, options: argparse.Namespace, third: float) -> None:
-    pairs = alternate(cluster, folder, options, third)
-    ratios = [followed.latency.p99_ms / plain.latency.p99_ms for plain, followed in pairs]
-    print(f"p99: {ratios_text(ratios)} at {third:,.0f} puts/s (target 2, goal 1.2)", flush=True)
 
 
 class Chain(NamedTuple):
@@ -259,8 +274,8 @@ def requests(folder: Path, seconds: float) -> None:
 def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--only", default=",".join(PARTS), help="the parts to run")
-    parser.add_argument("--rounds", type=int, default=4, help="pairs of rounds without and with a follower")
-    parser.add_argument("--seconds", type=float, default=4.0, help="length of a round")
+    parser.add_argument("--rounds", type=int, default=8, help="pairs of rounds with each cluster followed")
+    parser.add_argument("--seconds", type=float, default=2.0, help="length of a round")
     parser.add_argument("--puts", type=int, default=1_000_000, help="the least number of puts to restore")
     parser.add_argument("--increments", type=int, default=WEEK_S, help="how many to search")
     parser.add_argument("--request-seconds", type=float, default=60.0, help="some requests are sent once a minute")
@@ -271,12 +286,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=options.data_dir) as name:
         folder = Path(name)
         if parts & {"rate", "latency", "restore"}:
-            with temporary_cluster(folder, coordinators=3) as cluster:
-                full_rate = put_for(cluster, options.seconds).rate  # it also warms the daemons up
-                if "rate" in parts:
-                    full_rate = rate(cluster, folder, options)
-                if "latency" in parts:
-                    latency(cluster, folder, options, full_rate / 3)
+            full_rate = measure_costs(folder, options, parts)
         if "restore" in parts:
             with temporary_cluster(folder, coordinators=3) as cluster:
                 chain = write_chain(cluster, folder / "chain", options.puts, full_rate)

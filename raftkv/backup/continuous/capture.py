@@ -5,6 +5,7 @@ Functions raise RaftKVError.
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -27,9 +28,11 @@ from raftkv.protocol.requests.reads import NO_FLAGS, TRAIL_PAGE_BYTES_MAX, ReadT
 
 WRITES_AT_ONCE: Final = 32
 READS_AT_ONCE: Final = 8
-PAGE_BYTES_MIN: Final = 3 * 1024
+PAGE_BYTES_MIN: Final = 512
+READING_S: Final = 0.2
 PAGES_PER_BACKLOG: Final = 16
-"""A page blocks the leader for 7 µs per row, so it is small unless the follower is far behind."""
+"""A page delays every write at the leader. So pages are only as large as it takes to finish within READING_S, and a
+backlog gets at least this many."""
 
 
 class TrailBroken(Exception):
@@ -103,7 +106,8 @@ class Capture:
         return table
 
     async def _read_all(self, shards: list[int]) -> None:
-        page_bytes = PAGE_BYTES_MIN
+        loop = asyncio.get_running_loop()
+        began_s, pages_read, page_bytes, backlog_bytes = loop.time(), 0, PAGE_BYTES_MIN, 0
         while shards and self._weight < increments.WEIGHT_MAX:
             positions = [(shard, self.positions[shard]) for shard in shards]
             request = ReadTrails(NO_FLAGS, shards[0], self._chain, positions, page_bytes)
@@ -119,8 +123,10 @@ class Capture:
             if reply.users_num > self.users_num:
                 self.users_num, self._users_shard = reply.users_num, shards[0]
             shards = [shard for shard in shards if shard in self._backlogs]
-            backlog_bytes = sum(self._backlogs[shard] for shard in shards)
-            page_bytes = min(max(page_bytes, backlog_bytes // PAGES_PER_BACKLOG), TRAIL_PAGE_BYTES_MAX)
+            backlog_bytes = max(backlog_bytes, sum(self._backlogs[shard] for shard in shards))
+            pages_read += 1
+            share = min((loop.time() - began_s) / pages_read / READING_S, 1 / PAGES_PER_BACKLOG)
+            page_bytes = min(max(PAGE_BYTES_MIN, int(share * backlog_bytes)), TRAIL_PAGE_BYTES_MAX)
 
     def _add(self, page: TrailPage) -> None:
         if page.changes:
