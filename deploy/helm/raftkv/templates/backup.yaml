@@ -7,7 +7,7 @@
 {{- if and $isOnVolume (not $.Values.backup.existingClaim) }}
 {{- fail (printf "%s.url is a directory, so set backup.existingClaim to the claim that is mounted at /backups" $task) }}
 {{- end }}
-{{- /* Beside the follower, a scheduled backup's --keep, which counts backups, would shorten the period. */}}
+{{- /* The follower makes the full backups itself. */}}
 {{- if not $values.follow }}
 ---
 apiVersion: batch/v1
