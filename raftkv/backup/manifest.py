@@ -68,7 +68,6 @@ class Manifest(NamedTuple):
     clients with a certificate or a login. Neither 0.6.0 nor a salvage knows that.
 
     If the backup was made during a `chain` of a continuous backup, `positions` has the end of each shard's trail.
-    `keep_ms` is the period that the follower which made it keeps restorable.
     """
 
     cluster_id: str
@@ -85,7 +84,6 @@ class Manifest(NamedTuple):
     required_tls: bool = False
     chain: bytes = b""
     positions: tuple[int, ...] = ()
-    keep_ms: int = 0
 
     @property
     def id(self) -> bytes:
@@ -139,7 +137,6 @@ class Manifest(NamedTuple):
             "required_tls": self.required_tls,
             "chain": self.chain.hex(),
             "positions": self.positions,
-            "keep_ms": self.keep_ms,
         }
         backup |= {name: value for name, value in optional.items() if value}
         number = FORMAT if self.salvage is None else SALVAGE_FORMAT
@@ -192,7 +189,6 @@ def decode_manifest(encoded: bytes, where: str) -> Manifest:
             bool(backup.get("required_tls")),
             bytes.fromhex(backup.get("chain", "")),
             tuple(map(int, backup.get("positions", ()))),
-            int(backup.get("keep_ms", 0)),
         )
         if _is_consistent(manifest):
             return manifest

@@ -43,8 +43,8 @@ def test_the_optional_fields_keep_their_stored_keys() -> None:
 
 
 def test_a_manifest_keeps_its_place_in_a_chain() -> None:
-    manifest = ORDINARY._replace(chain=b"\x01" * 16, positions=(5, 6), keep_ms=7)
-    stored = json.loads(FORMAT_1)["backup"] | {"chain": "01" * 16, "positions": [5, 6], "keep_ms": 7}
+    manifest = ORDINARY._replace(chain=b"\x01" * 16, positions=(5, 6))
+    stored = json.loads(FORMAT_1)["backup"] | {"chain": "01" * 16, "positions": [5, 6]}
     assert (json.loads(manifest.encode())["backup"], decode_manifest(manifest.encode(), "file")) == (stored, manifest)
 
 

@@ -30,9 +30,10 @@ WRITES_AT_ONCE: Final = 32
 READS_AT_ONCE: Final = 8
 PAGE_BYTES_MIN: Final = 512
 READING_S: Final = 0.2
+"""A page delays every write at the leader. So pages are only as large as it takes to finish within this time."""
+PAGE_BYTES_MAX: Final = 4 * 1024
 PAGES_PER_BACKLOG: Final = 16
-"""A page delays every write at the leader. So pages are only as large as it takes to finish within READING_S, and a
-backlog gets at least this many."""
+"""Larger pages than PAGE_BYTES_MAX are only for a backlog that takes this many of them."""
 
 
 class TrailBroken(Exception):
@@ -125,8 +126,7 @@ class Capture:
             shards = [shard for shard in shards if shard in self._backlogs]
             backlog_bytes = max(backlog_bytes, sum(self._backlogs[shard] for shard in shards))
             pages_read += 1
-            share = min((loop.time() - began_s) / pages_read / READING_S, 1 / PAGES_PER_BACKLOG)
-            page_bytes = min(max(PAGE_BYTES_MIN, int(share * backlog_bytes)), TRAIL_PAGE_BYTES_MAX)
+            page_bytes = _page_bytes(backlog_bytes, (loop.time() - began_s) / pages_read)
 
     def _add(self, page: TrailPage) -> None:
         if page.changes:
@@ -141,3 +141,9 @@ class Capture:
         self._backlogs[page.shard] = page.end - page.position
         if page.position == page.end:
             del self._backlogs[page.shard]
+
+
+def _page_bytes(backlog_bytes: int, read_s: float) -> int:
+    """Return the size of the next page, if a read takes `read_s`."""
+    bytes_max = min(max(PAGE_BYTES_MAX, backlog_bytes // PAGES_PER_BACKLOG), TRAIL_PAGE_BYTES_MAX)
+    return min(max(PAGE_BYTES_MIN, int(backlog_bytes * read_s / READING_S)), bytes_max)

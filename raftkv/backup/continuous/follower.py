@@ -71,6 +71,8 @@ class Schedule(NamedTuple):
     report_s: float = 5.0
     catalog_s: float = 60.0
     full_backup_s: float = 86_400.0
+    keep_ms: int = 0
+    """The period that the place keeps. Increments record it, so that other commands keep it too."""
 
 
 class Follower:
@@ -116,6 +118,8 @@ class Follower:
         """The latest snapshot whose changes are all stored."""
         self._may_back_up = True
         """False from a full backup until the next cut. If the chain has broken unnoticed, no backup is its base."""
+        self._backed_up_ms: int | None = None
+        """The cluster time of the last full backup. Later manual ones don't count, or they could prevent retention."""
         self._catalog = Catalog("", {})
         self._pruned_for: set[bytes] = set()
         """The IDs of the full backups that there were when increments were last deleted."""
@@ -243,7 +247,7 @@ class Follower:
                 last, format=increments.FORMAT, release=__version__, cluster_version=self._cluster_version,
                 number=last.number + 1, starts=last.positions, positions=list(capture.positions),
                 clocks_ms=list(capture.clocks_ms), taken_ms=taken_ms, made_ms=max(taken_ms, last.made_ms + 1),
-                cluster_time_ms=cluster_time_ms,
+                cluster_time_ms=cluster_time_ms, keep_ms=self._schedule.keep_ms,
             )  # fmt: skip
             if is_done := capture.is_done:
                 header.last_cut, header.rules = header.number, sorted(capture.rules)
@@ -266,7 +270,8 @@ class Follower:
     def _stands_for(self, last: Header, unchanged: Header) -> bool:
         """Whether a cut without changed rows or users needn't be stored."""
         is_recent = abs(unchanged.taken_ms - last.taken_ms) < 1000 * self._schedule.idle_s
-        return last.number > 0 and last.is_cut and last.rules == unchanged.rules and is_recent
+        is_alike = (last.rules, last.keep_ms) == (unchanged.rules, unchanged.keep_ms)
+        return last.number > 0 and last.is_cut and is_alike and is_recent
 
     async def _trim(self) -> None:
         durable = self._durable
@@ -324,9 +329,11 @@ class Follower:
                 self._last = None
             return
         times_ms = [each.cluster_time_ms for each in self._catalog.numbered.values() if each.chain == last.chain]
-        is_due = not times_ms or self._cluster_time_ms() - max(times_ms) >= 1000 * self._schedule.full_backup_s
+        since_ms = self._backed_up_ms = (self._backed_up_ms or max(times_ms)) if times_ms else None
+        is_due = since_ms is None or self._cluster_time_ms() - since_ms >= 1000 * self._schedule.full_backup_s
         if is_due and self._may_back_up:
             await self._place.back_up()
+            self._backed_up_ms = None
             self._may_back_up = self._last is not None and self._last.chain != last.chain
             self._catalog = await self._place.catalog()
             self._has_news.set()

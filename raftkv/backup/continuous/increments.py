@@ -2,7 +2,8 @@
 
     MAGIC | u32 size of the header | u32 CRC-32 of the header | `Header` | `Body`
 
-The header and the body are msgpack. Every later release must be able to read them.
+The header and the body are msgpack. Every later release must be able to read them. A header omits the fields that have
+their defaults, so those can never change.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class _Origin(Struct):
     cluster_version: int
 
 
-class Header(_Origin, kw_only=True):
+class Header(_Origin, kw_only=True, omit_defaults=True):
     """Increment `number` of `chain`, which has the changes of each shard's trail from `starts` to `positions`.
 
     - `last_cut` is the number of the latest cut so far, which may be this increment; 0 if there is none.
@@ -49,6 +50,7 @@ class Header(_Origin, kw_only=True):
       except that it always increases. `clocks_ms` has the clock of each shard that has changes, or in a cut of all.
     - `users_at` is the number of the increment that has the user table `users_num`; 0 if there never was a user.
     - `rules` has (prefix, `keep_ms`) of the retention rules.
+    - `keep_ms` is the period that the follower keeps restorable; 0 if it deletes no backup.
     """
 
     chain: bytes
@@ -65,6 +67,7 @@ class Header(_Origin, kw_only=True):
     rules: list[tuple[bytes, int]] = []
     body_bytes: int = 0
     body_crc: int = 0
+    keep_ms: int = 0
 
     @property
     def is_cut(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Final
 
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.continuous.chains import Chain
+from raftkv.backup.continuous.increments import Header
 from raftkv.backup.continuous.shelves import Shelf
 from raftkv.backup.manifest import Manifest
 
@@ -18,21 +19,26 @@ DELETES_AT_ONCE: Final = 1_000
 
 
 def backups_to_keep(catalog: Catalog, new: Manifest, keep_ms: int) -> int:
-    """Return how many of the last backups, including the `new` one, restore the `keep_ms` before that.
-
-    A backup is old only if both the clocks and cluster time say so, because either may jump.
-    """
+    """Return how many of the last backups, including the `new` one, restore the `keep_ms` before that."""
     earlier = [each for each in catalog.numbered.values() if each.id != new.id]
     for count, each in enumerate(reversed(earlier), 2):
-        if min(new.made_ms - each.made_ms, new.cluster_time_ms - each.cluster_time_ms) >= keep_ms:
+        if _age_ms(each, new) >= keep_ms:
             return count
     return len(earlier) + 1
 
 
-def backups_of_follower(catalog: Catalog, new: Manifest) -> int:
-    """Return how many of the last backups the place's follower needs for its period; 0 if none has set a period."""
-    keep_ms = next((each.keep_ms for each in (new, *reversed(catalog.numbered.values())) if each.keep_ms), 0)
-    return keep_ms and backups_to_keep(catalog, new, keep_ms)
+async def backups_for_follower(shelf: Shelf, catalog: Catalog, new: Manifest) -> int:
+    """Like `backups_to_keep`, for the period of the place's last follower; 0 if it has none, or that has run out."""
+    for id in reversed(await shelf.chains()):
+        if last := await (await Chain.open(shelf, id)).last_by(None):
+            is_kept = last.keep_ms and _age_ms(last, new) < last.keep_ms
+            return backups_to_keep(catalog, new, last.keep_ms) if is_kept else 0
+    return 0
+
+
+def _age_ms(earlier: Manifest | Header, new: Manifest) -> int:
+    """Something is old only if both the clocks and cluster time say so, because either may jump."""
+    return min(new.made_ms - earlier.made_ms, new.cluster_time_ms - earlier.cluster_time_ms)
 
 
 async def prune_increments(shelf: Shelf, catalog: Catalog, current: bytes) -> int:

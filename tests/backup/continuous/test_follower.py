@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.backup.clocks import read_clock
 from raftkv.backup.continuous import increments
-from raftkv.backup.continuous.capture import Capture, set_trails
+from raftkv.backup.continuous.capture import Capture, _page_bytes, set_trails
 from raftkv.backup.continuous.chains import Chain
 from raftkv.backup.continuous.follower import unfollow
 from raftkv.backup.errors import FollowerStopped
@@ -71,6 +71,29 @@ def test_backups_are_made_regularly_and_the_kept_period_stays_restorable(place: 
     assert 12 < place.shelf.of(*place.chains)[0] < 20
 
 
+def test_manual_backups_do_not_postpone_the_followers(place: Following) -> None:
+    place.start(full_backup_s=10, catalog_s=1)
+    for _ in range(4):
+        place.rig.sleep(3)
+        place.do(place.back_up())
+    assert len(place.backups) == 6
+
+
+def test_a_restarted_follower_records_its_period_at_once(place: Following) -> None:
+    for keep_ms in (0, 7, 0):
+        place.start(keep_ms=keep_ms).stop()
+        chain = place.do(Chain.open(place.shelf, *place.chains))
+        assert place.do(chain.last_cut(None)).keep_ms == keep_ms
+
+
+@pytest.mark.parametrize(
+    ("backlog_bytes", "read_s", "page_bytes"),
+    [(50_000, 0.001, 512), (200_000, 0.005, 5_000), (10_000, 0.08, 4_000), (20_000, 0.08, 4_096), (320_000, 1, 20_000)],
+)
+def test_pages_grow_with_the_backlog_and_the_round_trip(backlog_bytes: int, read_s: float, page_bytes: int) -> None:
+    assert _page_bytes(backlog_bytes, read_s) == pytest.approx(page_bytes, abs=1)
+
+
 def test_a_restarted_follower_continues_its_chain(place: Following) -> None:
     write(place.start(), b"a")
     place.stop()
@@ -111,6 +134,7 @@ def test_a_large_change_takes_several_increments_and_only_the_last_is_a_cut(
     place: Following, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(increments, "WEIGHT_MAX", 1)
+    monkeypatch.setattr("raftkv.backup.continuous.capture.PAGE_BYTES_MIN", 3 * 1024)
     pairs = {b"%0500d" % number: b"v" for number in range(20)}
     place.start().stop()
     place.do(place.kv.put_many(pairs))

@@ -7,6 +7,7 @@ import copy
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.backup.continuous import chains, increments
 from raftkv.backup.continuous.chains import Chain
@@ -54,6 +55,11 @@ def test_format_1_stays_readable() -> None:
     header.body_bytes = header.body_crc = 0
     assert (header, body) == (HEADER, BODY)
     assert increments.encode(HEADER, BODY) == FORMAT_1, "another encoding needs another FORMAT"
+
+
+def test_the_followers_period_is_an_optional_field() -> None:
+    content = increments.encode(replace(HEADER, keep_ms=9), BODY)
+    assert b"\xa7keep_ms\x09" in content and read(content)[0].keep_ms == 9
 
 
 @pytest.mark.parametrize("first_read_bytes", [20, len(FORMAT_1) - 9, len(FORMAT_1), 1 << 20])

@@ -7,7 +7,7 @@ import pytest
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.continuous import retention
 from raftkv.backup.continuous.points import find_point
-from raftkv.backup.continuous.retention import backups_of_follower, backups_to_keep, prune_increments
+from raftkv.backup.continuous.retention import backups_for_follower, backups_to_keep, prune_increments
 from tests.backup.continuous.stored import CHAIN, NEW, OLD, MemoryShelf, at, backup, catalog_of, finish, positions_at
 
 
@@ -36,12 +36,16 @@ def test_a_jump_of_one_clock_deletes_no_backup(jump: dict[str, int]) -> None:
     assert backups_to_keep(catalog_of(backup(1, 10), backup(2, 11)), backup(3, 12)._replace(**jump), 20_000) == 3
 
 
-def test_a_followers_period_holds_until_its_last_backup_is_gone() -> None:
-    first, second = backup(1, 10)._replace(keep_ms=90_000), backup(2, 20)._replace(keep_ms=20_000)
-    manual = [backup(3, 30), backup(4, 40)]
-    assert backups_of_follower(catalog_of(first, second, *manual), backup(5, 45)) == 4
-    assert backups_of_follower(catalog_of(first, second, *manual), backup(5, 45)._replace(keep_ms=1_000)) == 2
-    assert backups_of_follower(catalog_of(*manual), backup(5, 45)) == 0
+@pytest.mark.parametrize(
+    ("keeps_s", "now_s", "needed"),
+    [([20], 45, 4), ([90, 6], 45, 3), ([0, 20], 45, 4), ([20, 0], 45, 0), ([20], 59, 3), ([20], 60, 0), ([], 45, 0)],
+)
+def test_a_manual_backup_keeps_the_last_followers_period(keeps_s: list[int], now_s: int, needed: int) -> None:
+    shelf = MemoryShelf()
+    for number, keep_s in enumerate(keeps_s, 41 - len(keeps_s)):
+        shelf.add([number], keep_ms=1000 * keep_s, cluster_time_ms=1000 * number)
+    catalog = catalog_of(*(backup(number, 10 * number) for number in range(1, 5)))
+    assert finish(backups_for_follower(shelf, catalog, backup(5, now_s, chain=b""))) == needed
 
 
 def test_every_time_since_the_oldest_numbered_backup_stays_restorable(monkeypatch: pytest.MonkeyPatch) -> None:

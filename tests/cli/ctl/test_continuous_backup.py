@@ -242,9 +242,10 @@ def test_a_manual_backup_has_a_chain_only_beside_its_increments(copy, source, tm
 
 
 def test_a_manual_backup_keeps_the_followers_period(copy, source):
-    ran = ctl(source, f"backup {copy} --keep 1")
-    assert ran.code == 0 and "2 backups are kept instead of 1" in ran.err
-    assert [each.keep_ms for each in Directory(copy).catalog().numbered.values()] == [86_400_000, 0]
+    assert "2 backups are kept instead of 1" in ctl(source, f"backup {copy} --keep 1").err
+    (copy / "backup-000001.json").rename(copy / "renamed.json")
+    assert "2 backups are kept instead of 1" in ctl(source, f"backup {copy} --keep 1").err
+    assert [each.number for each in Directory(copy).catalog().numbered.values()] == [2, 3]
 
 
 def test_a_follower_resumes_without_a_full_backup_until_it_is_unfollowed(target, tmp_path):

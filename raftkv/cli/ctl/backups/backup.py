@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.clocks import dated_after
 from raftkv.backup.continuous.points import tied_to
-from raftkv.backup.continuous.retention import backups_of_follower
+from raftkv.backup.continuous.retention import backups_for_follower, backups_to_keep
 from raftkv.backup.continuous.shelves import BucketShelf, DirectoryShelf, Shelf
 from raftkv.backup.directory import Advance, Directory
 from raftkv.backup.errors import BackupError, BackupInProgress, RestoreInProgress
@@ -65,6 +65,10 @@ def destination_text(call: Call) -> str:
     return "the bucket" if is_bucket(call) else str(path_argument(call))
 
 
+def followers_keep_ms(call: Call) -> int:
+    return int(call.get(KEEP, 0) * DAY_S * 1000)
+
+
 async def open_destination(session: Session, call: Call, client: BackupClient) -> Destination:
     """Return the directory or bucket that the command names, without accessing it."""
     if is_bucket(call):
@@ -108,8 +112,6 @@ class Destination(ABC):
                 f"the clocks show {instant.manifest.made}, which is before the previous backup, so this one is dated "
                 f"{manifest.made}; correct the clocks, or back up to a new place if they are right"
             )
-        if self._is_following:
-            manifest = manifest._replace(keep_ms=int(self._call.get(KEEP, 0) * DAY_S * 1000))
         return instant._replace(manifest=await tied_to(self.shelf, manifest))
 
     def _progress(self, instant: Instant) -> AbstractContextManager[Advance]:
@@ -117,17 +119,19 @@ class Destination(ABC):
             return nullcontext(lambda _: None)
         return byte_progress("Backup", instant.manifest.size_bytes)
 
-    def _to_keep(self, catalog: Catalog, new: Manifest) -> int | None:
-        """Return how many of the last backups --keep leaves. A manual backup never shortens a follower's period."""
+    async def _to_keep(self, catalog: Catalog, new: Manifest) -> int | None:
+        """Return how many of the last backups --keep leaves. That never shortens the days of a follower's --keep."""
         if not (keep := self._call.get(KEEP)):
             return None
-        needed = backups_of_follower(catalog, new)
         if self._is_following:
-            return needed
+            return backups_to_keep(catalog, new, followers_keep_ms(self._call))
+        needed, tell = await backups_for_follower(self.shelf, catalog, new), noter(self._session, self._call)
         if needed > keep:
-            noter(self._session, self._call)(
-                f"{count(needed, 'backup')} are kept instead of {keep}, because the continuous backup in this place "
-                "needs them for the days of its own --keep"
+            tell(f"{needed} backups are kept instead of {keep}, for the days that the place's continuous backup keeps")
+        elif new.chain and not needed:
+            tell(
+                "this place has a continuous backup, which can't restore times before the oldest backup that --keep "
+                "leaves; to keep a number of days, give --keep to the follower"
             )
         return max(keep, needed)
 
@@ -183,7 +187,8 @@ class _ToDirectory(Destination):
             await _notify_controllers(self._session, self._call, self._client, instant)
             removed = 0
             with self._retention(advise, str(path)):
-                removed = directory.prune(self._to_keep(catalog, instant.manifest), also_needed=instant.manifest.files)
+                keep = await self._to_keep(catalog, instant.manifest)
+                removed = directory.prune(keep, also_needed=instant.manifest.files)
         return _result(_fields(instant, fetcher), path_text(path), removed, keys)
 
 
@@ -219,7 +224,7 @@ class _ToBucket(Destination):
             await _notify_controllers(self._session, self._call, self._client, instant)
             removed = 0
             with self._retention(advise, url):
-                removed = await bucket.prune(self._to_keep(bucket.catalog, manifest))
+                removed = await bucket.prune(await self._to_keep(bucket.catalog, manifest))
         return _result(_fields(instant, fetcher), url, removed)
 
 

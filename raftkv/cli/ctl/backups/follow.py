@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftkv.backup.catalog import Catalog
 from raftkv.backup.continuous.follower import Follower, Schedule, check_trails_version, unfollow
 from raftkv.backup.manifest import utc_text
-from raftkv.cli.ctl.backups.backup import Destination, destination_text, open_destination
+from raftkv.cli.ctl.backups.backup import Destination, destination_text, followers_keep_ms, open_destination
 from raftkv.cli.ctl.backups.errors import errors_with_advice
 from raftkv.cli.ctl.backups.files import noter, path_text
 from raftkv.cli.ctl.backups.options import EVERY, EVERY_S
@@ -53,7 +53,8 @@ async def _follow(session: Session, call: Call, emit: Emit) -> None:
                 await client.check_secrecy()
             (await destination.catalog()).check_cluster((await client.cluster_id()).hex())
             await destination.check_writable()
-            place, schedule = _Place(session, call, destination, emit), Schedule(call.get(EVERY, EVERY_S))
+            place = _Place(session, call, destination, emit)
+            schedule = Schedule(call.get(EVERY, EVERY_S), keep_ms=followers_keep_ms(call))
             advice.text = STILL_RECORDING
             kv, note = session.kv(call.options), noter(session, call)
             await Follower(client, kv, place, note, schedule, on_restorable=place.announce).run()
