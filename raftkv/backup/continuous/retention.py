@@ -29,6 +29,8 @@ def backups_to_keep(catalog: Catalog, new: Manifest, keep_ms: int) -> int:
 
 async def backups_for_follower(shelf: Shelf, catalog: Catalog, new: Manifest) -> int:
     """Like `backups_to_keep`, for the period of the place's last follower; 0 if it has none, or that has run out."""
+    if not any(each.chain for each in catalog.numbered.values()):
+        return 0  # `changes` may be a file of the user's
     for id in reversed(await shelf.chains()):
         if last := await (await Chain.open(shelf, id)).last_by(None):
             is_kept = last.keep_ms and _age_ms(last, new) < last.keep_ms

@@ -248,6 +248,12 @@ def test_a_manual_backup_keeps_the_followers_period(copy, source):
     assert [each.number for each in Directory(copy).catalog().numbered.values()] == [2, 3]
 
 
+def test_a_foreign_file_named_changes_does_not_affect_keep(target, tmp_path):
+    (tmp_path / "changes").write_text("notes")
+    assert [ctl(target, f"backup {tmp_path} --keep 1").code for _ in range(2)] == [0, 0]
+    assert [each.number for each in Directory(tmp_path).catalog().numbered.values()] == [2]
+
+
 def test_a_follower_resumes_without_a_full_backup_until_it_is_unfollowed(target, tmp_path):
     with follower(target, tmp_path) as run:
         assert "backup-000001.json: 0 keys" in run.stdout.readline()
